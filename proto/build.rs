@@ -59,8 +59,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .type_attribute(".wk.api.v1.ImportRow", SERDE_ATTRIBUTES)
         .type_attribute(".wk.api.v1.ImportLeft", SERDE_ATTRIBUTES)
         .type_attribute(".wk.api.v1.ImportEnd", SERDE_ATTRIBUTES)
-        // JSON for `wkctl -o json` and for the event file. Codes and messages of refusals are skipped, because `wkctl` prints them
-        // separately.
+        // JSON for `wkctl -o json` and for the event file. Codes and messages of refusals are skipped, because `wkctl`
+        // prints them separately.
         .type_attribute(".wk.supervisor.v1", "#[derive(serde::Serialize)]")
         .type_attribute(".wk.supervisor.v1.Event", "#[derive(serde::Deserialize)] #[serde(default)]")
         .field_attribute(".wk.supervisor.v1.PlanReply.code", "#[serde(skip)]")

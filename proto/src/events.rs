@@ -3,7 +3,8 @@
 use prost::Message as _;
 
 use crate::cluster::v1::{
-    ChannelRef, Command, EventKey, EventStatus, Events, EventsRequest, List, ListChange, ListKey, PutRow, RowKey, StreamRow, Table, command,
+    ChannelRef, Command, EventKey, EventStatus, Events, EventsRequest, List, ListChange, ListKey, PutRow, RowKey,
+    StreamRow, Table, command,
 };
 
 /// Key of the text that the message shows.
@@ -78,8 +79,8 @@ impl EventKey {
 }
 
 impl EventsRequest {
-    /// Removes the values from `events` that this request does not want, and subtracts the rest from its budget. After the first stream that does not
-    /// fit, no stream gets values.
+    /// Removes the values from `events` that this request does not want, and subtracts the rest from its budget. After
+    /// the first stream that does not fit, no stream gets values.
     pub fn apply_limits(&mut self, events: &mut Events) {
         events.keys.iter_mut().filter(|key| self.public && key.is_private()).for_each(EventKey::clear_value);
         events.omitted |= self.values_max.is_some_and(|budget| events.value_bytes() > budget);
@@ -96,7 +97,8 @@ impl Events {
         self.keys.iter().map(|key| (key.text.len() + key.payload.len() + key.snapshot.len()) as u64).sum()
     }
 
-    /// Whether the message has ended: with its key [`MAIN_KEY`], or with `stream.finish`. Other keys, such as those of tool calls, may stay open for ever.
+    /// Whether the message has ended: with its key [`MAIN_KEY`], or with `stream.finish`. Other keys, such as those of
+    /// tool calls, may stay open for ever.
     pub fn has_ended(&self) -> bool {
         self.keys.iter().any(EventKey::ends_message)
     }

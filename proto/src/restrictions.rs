@@ -1,4 +1,5 @@
-//! Expiry of bans and mutes. Each reader compares the end time with its own clock, so no process has to remove them when they expire.
+//! Expiry of bans and mutes. Each reader compares the end time with its own clock, so no process has to remove them
+//! when they expire.
 
 use crate::cluster::v1::{Bar, ChannelInfoRow};
 
@@ -13,7 +14,8 @@ impl ChannelInfoRow {
     /// Returns the row without bans and mutes that have expired at `now_ms` (ms since 1970).
     #[must_use]
     pub fn without_expired(mut self, now_ms: i64) -> Self {
-        let is_expired = |restriction: &Option<Bar>| restriction.as_ref().is_some_and(|restriction| restriction.is_expired(now_ms));
+        let is_expired =
+            |restriction: &Option<Bar>| restriction.as_ref().is_some_and(|restriction| restriction.is_expired(now_ms));
         self.ban &= !is_expired(&self.banned);
         self.send_ban &= !is_expired(&self.muted);
         self.banned = self.banned.filter(|_| self.ban);

@@ -1,6 +1,8 @@
-//! `wksupervisor check`: finds all problems that would keep a node from running, before anything starts. Each finding says how to fix it.
+//! `wksupervisor check`: finds all problems that would keep a node from running, before anything starts. Each finding
+//! says how to fix it.
 //!
-//! The check changes nothing. It binds ports for a moment, without listening. Errors make the exit code 78; warnings do not.
+//! The check changes nothing. It binds ports for a moment, without listening. Errors make the exit code 78; warnings do
+//! not.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -33,8 +35,9 @@ use run_as::{Permission, RunAs};
 /// An open file limit below this causes a warning.
 const OPEN_FILES_WARN_BELOW: u64 = 65_536;
 
-/// Runs all checks. `unit_dirs`: folders that are searched for systemd units. If an installed unit names this configuration, it is checked with
-/// the user, limits, sandbox and delegation of that unit, not with those of the caller.
+/// Runs all checks. `unit_dirs`: folders that are searched for systemd units. If an installed unit names this
+/// configuration, it is checked with the user, limits, sandbox and delegation of that unit, not with those of the
+/// caller.
 #[must_use]
 pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec<Finding>, Option<Config>) {
     let unit = Unit::find(unit_dirs, SUPERVISOR_UNIT);
@@ -50,7 +53,11 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
         findings.push(check_graph(config));
         findings.extend(config.spec.daemons.keys().map(|d| check_binary(&run_as, *d, &config.program_path(*d))));
         let runtime_base = config.runtime_dir.parent().unwrap_or(&config.runtime_dir);
-        let folders = [("data folder", config.data_dir.as_path()), ("log folder", &config.logs_dir), ("runtime folder", runtime_base)];
+        let folders = [
+            ("data folder", config.data_dir.as_path()),
+            ("log folder", &config.logs_dir),
+            ("runtime folder", runtime_base),
+        ];
         findings.extend(folders.into_iter().map(|(label, path)| check_folder(&run_as, label, path)));
         findings.extend(check_runtime_owner(&run_as, &config.runtime_dir));
         findings.extend(check_protections(config));
@@ -65,7 +72,9 @@ pub fn run(config_source: &ConfigSource, env: &Env, unit_dirs: &[&Path]) -> (Vec
     if let Some((text, advice)) = unit_sets::boot_conflict(&enabled, None) {
         findings.push(warning("units", text, advice));
     }
-    if run_as.unit.is_some() && (enabled.contains(&UnitSet::Target) || installation::last_ran_as_units()) && installation::are_units_stale()
+    if run_as.unit.is_some()
+        && (enabled.contains(&UnitSet::Target) || installation::last_ran_as_units())
+        && installation::are_units_stale()
     {
         let text = format!("{TARGET_UNIT} and its sockets were generated from an older configuration");
         findings.push(warning("units", text, "systemctl daemon-reload, before the target is started"));
@@ -110,12 +119,17 @@ fn check_binary(run_as: &RunAs, daemon: Daemon, path: &Path) -> Finding {
 fn check_user(run_as: &RunAs) -> Finding {
     let origin = run_as.unit.as_ref().map_or_else(String::new, |unit| format!(", by {}", unit.path.display()));
     match run_as.account.uid {
-        0 => warning("user", format!("would run as root{origin}"), "run it as a user of its own (User=wukongim in the unit)"),
+        0 => warning(
+            "user",
+            format!("would run as root{origin}"),
+            "run it as a user of its own (User=wukongim in the unit)",
+        ),
         _ => passed("user", format!("{}{origin}", run_as.account.name)),
     }
 }
 
-/// Checks that the user of the node can read the file. The caller can read it, otherwise the configuration would not be loaded.
+/// Checks that the user of the node can read the file. The caller can read it, otherwise the configuration would not be
+/// loaded.
 fn check_config_readable(run_as: &RunAs, file: &Path) -> Option<Finding> {
     let name = &run_as.account.name;
     let display_path = file.display();
@@ -132,7 +146,11 @@ fn check_disk_space(config: &Config) -> Option<Finding> {
         .filter_map(|folder| DiskSpace::for_folder(folder).ok())
         .min_by_key(|disk_space| disk_space.free_bytes)?;
     if disk_space.is_full(reserve, true) {
-        return Some(warning("disk", disk_space.full_message(reserve), format!("df -h {}", disk_space.folder.display())));
+        return Some(warning(
+            "disk",
+            disk_space.full_message(reserve),
+            format!("df -h {}", disk_space.folder.display()),
+        ));
     }
     Some(passed("disk", format!("{} MB free for {}", disk_space.free_bytes >> 20, disk_space.folder.display())))
 }
@@ -145,7 +163,9 @@ fn check_folder(run_as: &RunAs, label: &'static str, path: &Path) -> Finding {
     if let Some((reason, advice)) = run_as.write_restriction(path) {
         return error("folder", format!("{label} {display_path} {reason}"), advice);
     }
-    if let Some(dir) = run_as.systemd_dirs().iter().find(|dir| path.starts_with(dir) && dir.starts_with(existing) && *dir != existing) {
+    if let Some(dir) =
+        run_as.systemd_dirs().iter().find(|dir| path.starts_with(dir) && dir.starts_with(existing) && *dir != existing)
+    {
         return passed("folder", format!("{label} {display_path} (systemd makes {})", dir.display()));
     }
     let Ok(meta) = fs::metadata(existing) else {
@@ -156,7 +176,11 @@ fn check_folder(run_as: &RunAs, label: &'static str, path: &Path) -> Finding {
     if !meta.is_dir() || !(is_created_by_systemd || run_as.account.can_access(existing, Permission::CreateFiles)) {
         let state = if existing == path { "exists" } else { "cannot be made" };
         let advice = format!("mkdir -p {display_path} && chown {name} {display_path}");
-        return error("folder", format!("{label} {display_path} {state}, {} is not writable by {name}", existing.display()), advice);
+        return error(
+            "folder",
+            format!("{label} {display_path} {state}, {} is not writable by {name}", existing.display()),
+            advice,
+        );
     }
     match existing.ancestors().find_map(|dir| Some((dir, mode_if_writable_by_others(dir)?))) {
         Some((dir, mode)) => {
@@ -175,9 +199,11 @@ fn check_runtime_owner(run_as: &RunAs, dir: &Path) -> Option<Finding> {
         return None;
     }
     let is_foreign = fs::metadata(dir).is_ok_and(|meta| meta.uid() != uid);
-    let foreign_dir = if is_foreign { dir } else { Some(base).filter(|base| !wk_config::is_trusted_base(base, uid))? };
+    let foreign_dir =
+        if is_foreign { dir } else { Some(base).filter(|base| !wk_config::is_trusted_base(base, uid))? };
     let text = format!("runtime folder {} belongs to another user than {}", foreign_dir.display(), run_as.account.name);
-    let advice = format!("start the node as its owner, or set supervisor.runtimeDir to a folder of {}", run_as.account.name);
+    let advice =
+        format!("start the node as its owner, or set supervisor.runtimeDir to a folder of {}", run_as.account.name);
     Some(error("folder", text, advice))
 }
 
@@ -189,22 +215,24 @@ fn check_protections(config: &Config) -> Option<Finding> {
     (!missing.is_empty()).then(|| error("data", text, advice))
 }
 
-/// Returns the mode of a folder if other users can replace files in it. Folders of root are accepted, because root chose their mode.
+/// Returns the mode of a folder if other users can replace files in it. Folders of root are accepted, because root
+/// chose their mode.
 fn mode_if_writable_by_others(dir: &Path) -> Option<u32> {
     let meta = fs::metadata(dir).ok()?;
     let mode = meta.permissions().mode() & 0o7777;
     (mode & 0o022 != 0 && mode & 0o1000 == 0 && meta.uid() != 0).then_some(mode)
 }
 
-/// Compares the longest stop with the stop timeout of the systemd unit (row 73 of `docs/faults.md`). A killed process counts as gone,
-/// because the supervisor waits only briefly for one that survives SIGKILL.
+/// Compares the longest stop with the stop timeout of the systemd unit (row 73 of `docs/faults.md`). A killed process
+/// counts as gone, because the supervisor waits only briefly for one that survives SIGKILL.
 fn check_stop_deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
     let (daemons_total, stop_path) = config.spec.longest_stop();
     let quiesce = QUIESCE_DEADLINE + CLOSE_DEADLINE;
     let names: Vec<&str> = stop_path.iter().map(|d| d.name()).collect();
     let (uncapped, timeout) = (quiesce + daemons_total, config.spec.stop_timeout);
     let chain = format!("quiesce {} s, then {}", quiesce.as_secs(), names.join(" → "));
-    // After the stop timeout, the current step (the quiesce or one daemon) and all remaining ones get at most [`FAST_DEADLINE`] each.
+    // After the stop timeout, the current step (the quiesce or one daemon) and all remaining ones get at most
+    // [`FAST_DEADLINE`] each.
     let capped = timeout + FAST_DEADLINE * u32::try_from(stop_path.len() + 1).unwrap_or(u32::MAX);
     let worst_case = uncapped.min(capped);
     let cap_note = if capped < uncapped {
@@ -212,27 +240,38 @@ fn check_stop_deadlines(config: &Config, unit: Option<&Unit>) -> Finding {
     } else {
         String::new()
     };
-    let flush_notes = config
-        .spec
-        .daemons
-        .iter()
-        .filter_map(|(d, s)| Some(format!("; {d} is given up to {} s while it flushes", s.hard_stop_timeout?.as_secs())));
-    let text = format!("a stop takes at most {} s ({chain}{cap_note}){}", worst_case.as_secs(), flush_notes.collect::<String>());
+    let flush_notes = config.spec.daemons.iter().filter_map(|(d, s)| {
+        Some(format!("; {d} is given up to {} s while it flushes", s.hard_stop_timeout?.as_secs()))
+    });
+    let text = format!(
+        "a stop takes at most {} s ({chain}{cap_note}){}",
+        worst_case.as_secs(),
+        flush_notes.collect::<String>()
+    );
     let (origin, limit) = stop_timeout::for_unit(unit);
     let Some(limit) = limit else { return passed("deadlines", format!("{text}; no TimeoutStopSec ({origin})")) };
     if worst_case <= limit {
         return passed("deadlines", format!("{text}; TimeoutStopSec is {} s ({origin})", limit.as_secs()));
     }
-    let text = format!("{text}; TimeoutStopSec is {} s ({origin}), a longer stop asks systemd for more time", limit.as_secs());
-    warning("deadlines", text, format!("TimeoutStopSec={} in the unit, or a shorter supervisor.stopTimeout", worst_case.as_secs()))
+    let text =
+        format!("{text}; TimeoutStopSec is {} s ({origin}), a longer stop asks systemd for more time", limit.as_secs());
+    warning(
+        "deadlines",
+        text,
+        format!("TimeoutStopSec={} in the unit, or a shorter supervisor.stopTimeout", worst_case.as_secs()),
+    )
 }
 
 /// Checks the open file limit. Every connection needs a descriptor.
 fn check_open_files(run_as: &RunAs) -> Finding {
-    let caller_limit = || rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum.unwrap_or(NOFILE_SOFT_LIMIT);
+    let caller_limit =
+        || rustix::process::getrlimit(rustix::process::Resource::Nofile).maximum.unwrap_or(NOFILE_SOFT_LIMIT);
     let limit = run_as.files_max().unwrap_or_else(caller_limit);
     if limit >= OPEN_FILES_WARN_BELOW {
-        return passed("limits", if limit == u64::MAX { "any number of open files".to_owned() } else { format!("{limit} open files") });
+        return passed(
+            "limits",
+            if limit == u64::MAX { "any number of open files".to_owned() } else { format!("{limit} open files") },
+        );
     }
     warning(
         "limits",
@@ -252,13 +291,25 @@ fn check_kernel() -> Vec<Finding> {
         require(
             has_pidfd_info,
             "exit status by pidfd (PIDFD_GET_INFO)",
-            warning("kernel", "no PIDFD_GET_INFO: how adopted processes end stays unknown", "Linux 6.15 has it; all else works"),
+            warning(
+                "kernel",
+                "no PIDFD_GET_INFO: how adopted processes end stays unknown",
+                "Linux 6.15 has it; all else works",
+            ),
         ),
-        require(sys::has_close_range(), "close_range", error("kernel", "no close_range: inherited descriptors would leak", upgrade)),
+        require(
+            sys::has_close_range(),
+            "close_range",
+            error("kernel", "no close_range: inherited descriptors would leak", upgrade),
+        ),
         require(
             crate::engine::sandbox::is_available(),
             "landlock",
-            warning("kernel", "no Landlock: daemons can write wherever their user can", "Linux 5.13 with lsm=landlock,...; all else works"),
+            warning(
+                "kernel",
+                "no Landlock: daemons can write wherever their user can",
+                "Linux 5.13 with lsm=landlock,...; all else works",
+            ),
         ),
     ]
 }
@@ -310,12 +361,14 @@ mod tests {
         let root = dir.path().display();
         fs::write(dir.path().join("file"), "").unwrap();
         let text = format!(
-            "rootDir: {root}\ndataDir: {root}/file/data\naddr: tcp://{}\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager:\n  addr: 127.0.0.1:0\n",
+            "rootDir: {root}\ndataDir: {root}/file/data\naddr: tcp://{}\nwsAddr: ws://127.0.0.1:0\n\
+             httpAddr: 127.0.0.1:0\nmanager:\n  addr: 127.0.0.1:0\n",
             occupied.local_addr().unwrap()
         );
         fs::write(&file, text).unwrap();
         let env = Env::from_pairs([("WK_BIN_DIR", bin.to_str().unwrap())]);
-        let config_source = ConfigSource { file: Some(file), runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+        let config_source =
+            ConfigSource { file: Some(file), runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
         fs::write(dir.path().join("wukongim.service"), "[Service]\nTimeoutStopSec=90\n").unwrap();
         let (findings, config) = run(&config_source, &env, &[dir.path()]);
         assert!(config.is_some());
@@ -346,7 +399,12 @@ mod tests {
             std::os::unix::fs::chown(&parent, Some(4711), None).unwrap();
         }
         let found = check();
-        assert_eq!((found.level, found.advice), (Level::Warning, format!("chmod go-w {}", parent.display())), "{}", found.text);
+        assert_eq!(
+            (found.level, found.advice),
+            (Level::Warning, format!("chmod go-w {}", parent.display())),
+            "{}",
+            found.text
+        );
         set_mode(&parent, 0o1775);
         assert_eq!(check().level, Level::Ok, "as /tmp is");
     }
@@ -361,20 +419,35 @@ mod tests {
             fs::create_dir_all(dir.path().join("wukongim.service.d")).unwrap();
             fs::write(dir.path().join("wukongim.service.d/stop.conf"), drop_in).unwrap();
             let data = Some(dir.path().to_path_buf());
-            let config_source =
-                ConfigSource { file: Some(file.clone()), data, runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+            let config_source = ConfigSource {
+                file: Some(file.clone()),
+                data,
+                runtime: Some(dir.path().join("r")),
+                ..ConfigSource::default()
+            };
             let (check_with, _) = run(&config_source, &Env::default(), &[dir.path()]);
             expect_finding(&check_with, "deadlines", "a stop takes").clone()
         };
         let shipped = check_with("", include_str!("../../systemd/wukongim.service"), "");
         assert_eq!(shipped.level, Level::Ok, "{shipped:?}");
         assert!(shipped.text.contains("at most 82 s") && shipped.text.contains("gateway → cluster"), "{shipped:?}");
-        assert!(shipped.text.contains("cluster is given up to 300 s") && shipped.text.contains("TimeoutStopSec is 90 s"), "{shipped:?}");
+        assert!(
+            shipped.text.contains("cluster is given up to 300 s") && shipped.text.contains("TimeoutStopSec is 90 s"),
+            "{shipped:?}"
+        );
         let short = check_with("", include_str!("../../systemd/wukongim.service"), "[Service]\nTimeoutStopSec=1min\n");
         assert_eq!(short.level, Level::Warning, "{short:?}");
-        assert!(short.text.contains("60 s") && short.text.contains("stop.conf") && short.advice.contains("TimeoutStopSec=82"), "{short:?}");
+        assert!(
+            short.text.contains("60 s")
+                && short.text.contains("stop.conf")
+                && short.advice.contains("TimeoutStopSec=82"),
+            "{short:?}"
+        );
         let long = check_with("supervisor:\n  stopTimeout: 200s\n", "[Service]\nTimeoutStopSec=90\n", "");
-        assert!(long.level == Level::Warning && long.text.contains("at most 133 s") && !long.text.contains("stopTimeout"), "{long:?}");
+        assert!(
+            long.level == Level::Warning && long.text.contains("at most 133 s") && !long.text.contains("stopTimeout"),
+            "{long:?}"
+        );
     }
 
     /// The check does not create missing folders, and uses the settings of the unit, not those of the caller.
@@ -385,12 +458,17 @@ mod tests {
         let (file, base) = (dir.path().join("wukongim.yaml"), dir.path().join("run/im"));
         let root = dir.path().display();
         let daemons = "supervisor:\n  daemons:\n    api: {memoryMax: 1GB, pidsMax: 9}\n";
-        let listeners = "addr: tcp://127.0.0.1:0\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager: {on: false}\n";
-        fs::write(&file, format!("rootDir: {root}/data\n{listeners}{daemons}  runtimeDir: {}\n", base.display())).unwrap();
+        let listeners =
+            "addr: tcp://127.0.0.1:0\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager: {on: false}\n";
+        fs::write(&file, format!("rootDir: {root}/data\n{listeners}{daemons}  runtimeDir: {}\n", base.display()))
+            .unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
         let unit = "[Service]\nUser=nobody\nLimitNOFILE=4096\nProtectSystem=strict\nStateDirectory=im\n";
-        fs::write(dir.path().join(SUPERVISOR_UNIT), format!("{unit}ExecStart={root}/wksupervisor run --config {}\n", file.display()))
-            .unwrap();
+        fs::write(
+            dir.path().join(SUPERVISOR_UNIT),
+            format!("{unit}ExecStart={root}/wksupervisor run --config {}\n", file.display()),
+        )
+        .unwrap();
         let config_source = ConfigSource { file: Some(file.clone()), ..ConfigSource::default() };
         let (findings, config) = run(&config_source, &Env::default(), &[dir.path()]);
         assert!(config.is_some(), "{findings:#?}");
@@ -401,11 +479,17 @@ mod tests {
         assert_eq!(expect_finding(&findings, "limits", "at most 4096").level, Level::Warning);
         assert!(expect_finding(&findings, "cgroup", "the unit has no Delegate=").advice.contains("Delegate=yes"));
         for key in ["memoryMax", "pidsMax"] {
-            assert!(expect_finding(&findings, "cgroup", &format!("supervisor.daemons.api.{key}")).level == Level::Warning);
+            assert!(
+                expect_finding(&findings, "cgroup", &format!("supervisor.daemons.api.{key}")).level == Level::Warning
+            );
         }
-        assert!(expect_finding(&findings, "binary", "gateway").text.contains(&format!("{root}/wk-gateway")), "beside the unit's program");
+        assert!(
+            expect_finding(&findings, "binary", "gateway").text.contains(&format!("{root}/wk-gateway")),
+            "beside the unit's program"
+        );
         fs::create_dir(dir.path().join(format!("{SUPERVISOR_UNIT}.d"))).unwrap();
-        fs::write(dir.path().join(format!("{SUPERVISOR_UNIT}.d/a.conf")), "[Service]\nUser=no-such-user-here\n").unwrap();
+        fs::write(dir.path().join(format!("{SUPERVISOR_UNIT}.d/a.conf")), "[Service]\nUser=no-such-user-here\n")
+            .unwrap();
         let (findings, _) = run(&config_source, &Env::default(), &[dir.path()]);
         assert_eq!(expect_finding(&findings, "user", "no-such-user-here").level, Level::Error);
         expect_finding(&findings, "binary", "gateway");
@@ -414,7 +498,11 @@ mod tests {
     #[test]
     fn row_79_probes_kernel_features() {
         let findings = check_kernel();
-        assert!(["pidfd_open", "PIDFD_GET_INFO", "close_range"].iter().all(|w| findings.iter().any(|finding| finding.text.contains(w))));
+        assert!(
+            ["pidfd_open", "PIDFD_GET_INFO", "close_range"]
+                .iter()
+                .all(|w| findings.iter().any(|finding| finding.text.contains(w)))
+        );
         assert_eq!(expect_finding(&findings, "kernel", "pidfd_open").level, Level::Ok, "the tests themselves need it");
     }
 
@@ -453,7 +541,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("wukongim.yaml");
         let data = Some(dir.path().to_path_buf());
-        let config_source = ConfigSource { file: Some(file.clone()), data, runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+        let config_source = ConfigSource {
+            file: Some(file.clone()),
+            data,
+            runtime: Some(dir.path().join("r")),
+            ..ConfigSource::default()
+        };
         let demo = |addr: &str| {
             fs::write(&file, format!("demo: {{on: true, addr: '{addr}'}}\n")).unwrap();
             expect_finding(&run(&config_source, &Env::default(), &[]).0, "ports", "demo").clone()
@@ -471,11 +564,12 @@ mod tests {
         let file = dir.path().join("wukongim.yaml");
         let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (root, port) = (dir.path().display(), occupied.local_addr().unwrap());
-        let invalid_keys =
-            "raft:\n  heartbeat: 1h\nworkers:\n  user: 99\nsupervisor:\n  adminGroup: no-such-group-here\nwsAddr: nowhere\nodd: 1\n";
+        let invalid_keys = "raft:\n  heartbeat: 1h\nworkers:\n  user: 99\n\
+            supervisor:\n  adminGroup: no-such-group-here\nwsAddr: nowhere\nodd: 1\n";
         fs::write(&file, format!("rootDir: {root}\naddr: tcp://{port}\n{invalid_keys}")).unwrap();
         let env = Env::from_pairs([("WK_BIN_DIR", dir.path().to_str().unwrap())]);
-        let config_source = ConfigSource { file: Some(file.clone()), runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
+        let config_source =
+            ConfigSource { file: Some(file.clone()), runtime: Some(dir.path().join("r")), ..ConfigSource::default() };
         let (findings, config) = run(&config_source, &env, &[]);
         assert!(config.is_none());
         for word in ["raft.heartbeat", "workers.user", "wsAddr", "no-such-group-here", "unknown key: odd"] {
@@ -483,9 +577,8 @@ mod tests {
         }
         assert!(expect_finding(&findings, "ports", "held by pid").advice.contains("addr"));
         assert!(
-            !findings
-                .iter()
-                .any(|finding| finding.subject == "ports" && (finding.text.contains("wsAddr") || finding.text.starts_with("ws "))),
+            !findings.iter().any(|finding| finding.subject == "ports"
+                && (finding.text.contains("wsAddr") || finding.text.starts_with("ws "))),
             "{findings:#?}"
         );
         assert_eq!(expect_finding(&findings, "binary", "cluster").level, Level::Error);

@@ -68,7 +68,8 @@ pub struct Config {
     pub json: String,
     /// Keys whose new values only take effect at the next start of the supervisor.
     pub pending_keys: Vec<String>,
-    /// Source of each key that was set ([`wk_config::LoadedConfig::sources`]). Empty if the file was invalid and an older configuration is in use.
+    /// Source of each key that was set ([`wk_config::LoadedConfig::sources`]). Empty if the file was invalid and an
+    /// older configuration is in use.
     pub sources: BTreeMap<String, String>,
     /// Values of keys from sources of lower priority ([`wk_config::LoadedConfig::overridden`]).
     pub overruled: BTreeMap<String, String>,
@@ -93,7 +94,8 @@ pub struct Config {
     pub raft_dir: PathBuf,
     /// Folders that plugins and their host write.
     pub plugin_dirs: Vec<PathBuf>,
-    /// Folder of the plugin socket, if it is configured with a folder. Other programs may use that folder too, as with `/tmp`.
+    /// Folder of the plugin socket, if it is configured with a folder. Other programs may use that folder too, as with
+    /// `/tmp`.
     pub plugin_socket_dir: Option<PathBuf>,
     /// Environment given to the daemons.
     pub child_env: Vec<(String, String)>,
@@ -129,7 +131,8 @@ pub enum LoadError {
     },
     /// A daemon is configured with more open files than this process may allow.
     #[error(
-        "supervisor.daemons.{daemon}.filesMax = {files} is above the hard limit of open files: raise that (LimitNOFILE= of the unit, ulimit -Hn) or lower the key"
+        "supervisor.daemons.{daemon}.filesMax = {files} is above the hard limit of open files: raise that \
+         (LimitNOFILE= of the unit, ulimit -Hn) or lower the key"
     )]
     OpenFilesLimit {
         daemon: Daemon,
@@ -182,8 +185,8 @@ impl Config {
         Self::load_as_user(source, env, rustix::process::geteuid().as_raw(), is_usable_base, &[])
     }
 
-    /// Reads the configuration as user `uid` would see it, and ignores the keys in `ignored_keys`. `is_usable` returns whether that user can create
-    /// the runtime folder in a given parent folder.
+    /// Reads the configuration as user `uid` would see it, and ignores the keys in `ignored_keys`. `is_usable` returns
+    /// whether that user can create the runtime folder in a given parent folder.
     pub fn load_as_user(
         source: &ConfigSource,
         env: &Env,
@@ -234,7 +237,11 @@ impl Config {
             raft_dir: config.raft_path(),
             plugin_dirs: vec![config.data_path().join("plugin-host"), config.plugins_path(), config.plugin_data_path()],
             plugin_socket_dir: plugin_socket_dir(&config),
-            child_env: env.iter().filter(|(k, _)| INHERITED_ENV_VARS.contains(k)).map(|(k, v)| (k.to_owned(), v.to_owned())).collect(),
+            child_env: env
+                .iter()
+                .filter(|(k, _)| INHERITED_ENV_VARS.contains(k))
+                .map(|(k, v)| (k.to_owned(), v.to_owned()))
+                .collect(),
             warnings,
             ignored_problems: left_out,
             pending_keys: Vec::new(),
@@ -249,8 +256,9 @@ impl Config {
         })
     }
 
-    /// Reads the configuration again, from the same sources. An invalid value in the file is an error here, because an operator who changes
-    /// the file can correct it. Invalid environment variables are still ignored, because those of a running process cannot be corrected.
+    /// Reads the configuration again, from the same sources. An invalid value in the file is an error here, because an
+    /// operator who changes the file can correct it. Invalid environment variables are still ignored, because those of
+    /// a running process cannot be corrected.
     pub fn reload(&self) -> Result<Self, LoadError> {
         let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?.reject_if_emptied(&self.settings)?;
         if config.ignored_problems.iter().any(|problem| !problem.source.starts_with("environment ")) {
@@ -262,9 +270,12 @@ impl Config {
 
     /// Returns [`LoadError::EmptyFile`] if the file has no keys left and the configuration differs from `previous`.
     pub fn reject_if_emptied(self, previous: &wk_config::Config) -> Result<Self, LoadError> {
-        let is_from_file = |is_from_file: &String| !is_from_file.starts_with("environment ") && !is_from_file.starts_with("flag ");
+        let is_from_file =
+            |is_from_file: &String| !is_from_file.starts_with("environment ") && !is_from_file.starts_with("flag ");
         match &self.source.file {
-            Some(file) if !self.sources.values().any(is_from_file) && self.settings != *previous => Err(LoadError::EmptyFile(file.clone())),
+            Some(file) if !self.sources.values().any(is_from_file) && self.settings != *previous => {
+                Err(LoadError::EmptyFile(file.clone()))
+            }
             _ => Ok(self),
         }
     }
@@ -291,7 +302,8 @@ impl Config {
         limits.find(|(_, files)| !is_allowed(*files)).map(|(daemon, files)| LoadError::OpenFilesLimit { daemon, files })
     }
 
-    /// Keeps the old values of keys that only change at the next start of the supervisor. `pinned` has these values ([`crate::config_diff::pinned_values`]).
+    /// Keeps the old values of keys that only change at the next start of the supervisor. `pinned` has these values
+    /// ([`crate::config_diff::pinned_values`]).
     pub fn with_pinned_keys(self, pinned: &BTreeMap<String, String>) -> Result<Self, LoadError> {
         let (json, pending_keys) = crate::config_diff::apply_pinned(&self.json, pinned);
         if pending_keys.is_empty() {
@@ -314,7 +326,8 @@ impl Config {
     /// `json` is not a configuration.
     pub fn from_saved(source: &ConfigSource, env: &Env, json: &str, error: &LoadError) -> Result<Self, LoadError> {
         let (config, uid) = (wk_config::Config::from_json(json)?, rustix::process::geteuid().as_raw());
-        let mut fallback = Self::build(source, env, LoadedConfig { config, ..LoadedConfig::default() }, uid, is_usable_base)?;
+        let mut fallback =
+            Self::build(source, env, LoadedConfig { config, ..LoadedConfig::default() }, uid, is_usable_base)?;
         fallback.record_refusal(&crate::error_chain::format_chain(error));
         Ok(fallback)
     }
@@ -322,7 +335,8 @@ impl Config {
     /// Records why the file was refused, for the status.
     pub fn record_refusal(&mut self, reason: &str) {
         let reason = reason.split_whitespace().collect::<Vec<_>>().join(" ");
-        self.refusal_reason = Some(format!("{reason}; the previous configuration stays in use; correct it, then `wkctl reload`"));
+        self.refusal_reason =
+            Some(format!("{reason}; the previous configuration stays in use; correct it, then `wkctl reload`"));
     }
 
     /// Path of a daemon's program.
@@ -364,11 +378,13 @@ fn absolute(path: &Path) -> String {
 fn is_usable_base(base: &Path) -> bool {
     let existing = base.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
     let is_trusted = wk_config::is_trusted_base(base, rustix::process::geteuid().as_raw());
-    is_trusted && existing.is_dir() && rustix::fs::access(existing, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK).is_ok()
+    is_trusted
+        && existing.is_dir()
+        && rustix::fs::access(existing, rustix::fs::Access::WRITE_OK | rustix::fs::Access::EXEC_OK).is_ok()
 }
 
-/// Whether a child may have this many open files. Only the kernel knows which process may raise its hard limit, so this tries it and
-/// restores the old limit.
+/// Whether a child may have this many open files. Only the kernel knows which process may raise its hard limit, so this
+/// tries it and restores the old limit.
 pub fn can_open_files(files: u64) -> bool {
     let old = getrlimit(Resource::Nofile);
     let try_raise = || setrlimit(Resource::Nofile, Rlimit { maximum: Some(files), ..old }).is_ok();
@@ -391,10 +407,22 @@ fn public_addrs(config: &wk_config::Config) -> Vec<PublicAddr> {
         list.push(PublicAddr { daemon, name, label, key, addr: addr.0 });
     }
     if let Some(addr) = config.clients_addr().filter(|_| !config.clients.tls) {
-        list.push(PublicAddr { daemon: Daemon::Api, name: "clients", label: "clients", key: "clients.addr", addr: addr.0 });
+        list.push(PublicAddr {
+            daemon: Daemon::Api,
+            name: "clients",
+            label: "clients",
+            key: "clients.addr",
+            addr: addr.0,
+        });
     }
     if config.manager.on {
-        list.push(PublicAddr { daemon: Daemon::Api, name: "manager", label: "manager", key: "manager.addr", addr: config.manager.addr.0 });
+        list.push(PublicAddr {
+            daemon: Daemon::Api,
+            name: "manager",
+            label: "manager",
+            key: "manager.addr",
+            addr: config.manager.addr.0,
+        });
     }
     list
 }
@@ -408,7 +436,9 @@ fn roles(config: &wk_config::Supervisor, uid: u32) -> Result<AccessPolicy, LoadE
     // Skip groups without a name: a lookup loads the libraries of the machine's name service.
     let groups = keys.into_iter().filter(|(_, _, name)| !name.is_empty()).map(|(role, key, name)| {
         let group = nix::unistd::Group::from_name(name).ok().flatten();
-        group.map(|group| (role, group.gid.as_raw(), name.clone())).ok_or_else(|| LoadError::UnknownGroup { key, group: name.clone() })
+        group
+            .map(|group| (role, group.gid.as_raw(), name.clone()))
+            .ok_or_else(|| LoadError::UnknownGroup { key, group: name.clone() })
     });
     Ok(AccessPolicy { uid, groups: groups.collect::<Result<_, _>>()? })
 }
@@ -428,7 +458,9 @@ fn spec(config: &wk_config::Config) -> NodeSpec {
         spec.hard_stop_timeout = policy.hard_stop_timeout.or(spec.hard_stop_timeout);
         spec.policy = policy.clone();
     }
-    if let Some(cluster) = spec.daemons.get_mut(&Daemon::Cluster).filter(|_| wk_ctl::awaits_first_start(&config.data_path())) {
+    if let Some(cluster) =
+        spec.daemons.get_mut(&Daemon::Cluster).filter(|_| wk_ctl::awaits_first_start(&config.data_path()))
+    {
         cluster.start_timeout_max = cluster.start_timeout_max.max(FIRST_START_TIMEOUT_MAX);
     }
     spec

@@ -1,7 +1,9 @@
-//! Compares two configurations: which keys differ, which daemons read them, and when the change takes effect. It does no I/O.
+//! Compares two configurations: which keys differ, which daemons read them, and when the change takes effect. It does
+//! no I/O.
 //!
-//! Policies, deadlines and pool sizes take effect at once. Daemons read everything else when they start, so a change needs a restart of
-//! these daemons (`pending restart`). A few keys belong to the supervisor itself and wait for its own restart.
+//! Policies, deadlines and pool sizes take effect at once. Daemons read everything else when they start, so a change
+//! needs a restart of these daemons (`pending restart`). A few keys belong to the supervisor itself and wait for its
+//! own restart.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +48,8 @@ impl Change {
 }
 
 const WORKERS: [Daemon; 3] = [Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel), Daemon::Worker(Pool::Push)];
-const API_AND_WORKERS: [Daemon; 4] = [Daemon::Api, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel), Daemon::Worker(Pool::Push)];
+const API_AND_WORKERS: [Daemon; 4] =
+    [Daemon::Api, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel), Daemon::Worker(Pool::Push)];
 /// Daemons that send webhooks, or find events for them.
 const WEBHOOK_DAEMONS: [Daemon; 3] = [Daemon::Api, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Push)];
 /// Daemons that depend on how clients log in.
@@ -101,8 +104,9 @@ const READERS: &[(&str, &[Daemon])] = &[
 
 const PROCESS_LIMIT_KEYS: [&str; 5] = ["memoryMax", "pidsMax", "cpuWeight", "filesMax", "orphans"];
 
-/// Keys that take effect only when the supervisor itself is restarted, because it has locked these folders, uses this identity, or started
-/// its processes with these values. Until then, restarted daemons get the old values ([`apply_pinned`]).
+/// Keys that take effect only when the supervisor itself is restarted, because it has locked these folders, uses this
+/// identity, or started its processes with these values. Until then, restarted daemons get the old values
+/// ([`apply_pinned`]).
 const PINNED_KEYS: [&str; 14] = [
     "rootDir",
     "dataDir",
@@ -120,12 +124,17 @@ const PINNED_KEYS: [&str; 14] = [
     "supervisor.viewerGroup",
 ];
 
-/// Keys of [`PINNED_KEYS`] that daemons read as well. A daemon that an earlier supervisor started may have an old value.
-const PINNED_KEY_READERS: [(&str, &[Daemon]); 4] =
-    [("rootDir", &Daemon::ALL), ("dataDir", &Daemon::ALL), ("cluster.nodeId", &Daemon::ALL), ("workers.oneProcess", &WORKERS)];
+/// Keys of [`PINNED_KEYS`] that daemons read as well. A daemon that an earlier supervisor started may have an old
+/// value.
+const PINNED_KEY_READERS: [(&str, &[Daemon]); 4] = [
+    ("rootDir", &Daemon::ALL),
+    ("dataDir", &Daemon::ALL),
+    ("cluster.nodeId", &Daemon::ALL),
+    ("workers.oneProcess", &WORKERS),
+];
 
-/// Returns the daemon in a key `supervisor.daemons.<daemon>.<limit>`. These keys need a restart, because they are applied when the process
-/// is started.
+/// Returns the daemon in a key `supervisor.daemons.<daemon>.<limit>`. These keys need a restart, because they are
+/// applied when the process is started.
 fn daemon_for_limit_key(key: &str) -> Option<Daemon> {
     let (daemon, field) = key.strip_prefix("supervisor.daemons.")?.rsplit_once('.')?;
     PROCESS_LIMIT_KEYS.contains(&field).then(|| daemon.parse().ok()).flatten()
@@ -165,14 +174,16 @@ pub fn diff(old: &str, new: &str) -> Vec<Change> {
         .collect()
 }
 
-/// Keys that only take effect at the next start of the supervisor, with their values in this configuration ([`wk_config::Config::to_json`]).
+/// Keys that only take effect at the next start of the supervisor, with their values in this configuration
+/// ([`wk_config::Config::to_json`]).
 pub fn pinned_values(json: &str) -> BTreeMap<String, String> {
     let mut keys = parse_values(json);
     keys.retain(|key, _| PINNED_KEYS.contains(&key.as_str()));
     keys
 }
 
-/// Replaces values in a configuration by those in `pinned`. Also returns the keys whose new values have to wait, sorted.
+/// Replaces values in a configuration by those in `pinned`. Also returns the keys whose new values have to wait,
+/// sorted.
 #[must_use]
 pub fn apply_pinned(json: &str, pinned: &BTreeMap<String, String>) -> (String, Vec<String>) {
     let mut keys = parse_values(json);
@@ -184,7 +195,10 @@ pub fn apply_pinned(json: &str, pinned: &BTreeMap<String, String>) -> (String, V
         }
     }
     // Serializing a map of strings cannot fail.
-    (if pending_keys.is_empty() { json.to_owned() } else { serde_json::to_string(&keys).unwrap_or_default() }, pending_keys)
+    (
+        if pending_keys.is_empty() { json.to_owned() } else { serde_json::to_string(&keys).unwrap_or_default() },
+        pending_keys,
+    )
 }
 
 /// All keys of a resolved configuration, in the form that daemons receive.
@@ -192,7 +206,8 @@ pub(crate) fn parse_values(json: &str) -> BTreeMap<String, String> {
     serde_json::from_str(json).unwrap_or_default()
 }
 
-/// For each daemon, a fingerprint of all keys that it reads. A process with another fingerprint runs with an old configuration.
+/// For each daemon, a fingerprint of all keys that it reads. A process with another fingerprint runs with an old
+/// configuration.
 pub fn fingerprints(json: &str) -> BTreeMap<Daemon, u64> {
     let mut sums: BTreeMap<Daemon, u64> = Daemon::ALL.into_iter().map(|d| (d, 0)).collect();
     for (key, value) in parse_values(json) {
@@ -217,7 +232,8 @@ mod tests {
     fn diff_lists_keys_with_effect_and_readers() {
         let old = r#"{"addr":"a","webhook.httpAddr":"x","workers.channel":"1","cluster.nodeId":"1","cluster.role":"r","supervisor.stopTimeout":"75s"}"#;
         let new = r#"{"addr":"a","webhook.httpAddr":"y","workers.channel":"2","cluster.nodeId":"2","cluster.role":"s","supervisor.stopTimeout":"1s"}"#;
-        let actual: Vec<(String, Effect, usize)> = diff(old, new).into_iter().map(|c| (c.key, c.effect, c.daemons.len())).collect();
+        let actual: Vec<(String, Effect, usize)> =
+            diff(old, new).into_iter().map(|c| (c.key, c.effect, c.daemons.len())).collect();
         let expected = [
             ("cluster.nodeId".to_owned(), Effect::Supervisor, 0),
             ("cluster.role".to_owned(), Effect::Restart, 7),
@@ -232,11 +248,16 @@ mod tests {
     #[test]
     fn policy_changes_apply_live_without_restart() {
         let json = |cap: &str, period: &str| {
-            format!(r#"{{"supervisor.daemons.api.backoff.cap":"{cap}","supervisor.daemons.worker.user.liveness.period":"{period}"}}"#)
+            format!(
+                r#"{{"supervisor.daemons.api.backoff.cap":"{cap}","supervisor.daemons.worker.user.liveness.period":"{period}"}}"#
+            )
         };
         let (old, new) = (json("30s", "10s"), json("1s", "500ms"));
         let changes = diff(&old, &new);
-        assert!(changes.len() == 2 && changes.iter().all(|c| c.effect == Effect::Live && c.daemons.is_empty()), "{changes:?}");
+        assert!(
+            changes.len() == 2 && changes.iter().all(|c| c.effect == Effect::Live && c.daemons.is_empty()),
+            "{changes:?}"
+        );
         assert_eq!(fingerprints(&old), fingerprints(&new));
     }
 
@@ -289,7 +310,10 @@ mod tests {
         assert!(PINNED_KEY_READERS.iter().all(|(key, _)| PINNED_KEYS.contains(key)));
         for limit in PROCESS_LIMIT_KEYS {
             let key = format!("supervisor.daemons.worker.user.{limit}");
-            assert!(known.contains_key(&key) && daemon_for_limit_key(&key) == Some(Daemon::Worker(Pool::User)), "{key}");
+            assert!(
+                known.contains_key(&key) && daemon_for_limit_key(&key) == Some(Daemon::Worker(Pool::User)),
+                "{key}"
+            );
         }
     }
 }

@@ -44,8 +44,8 @@ impl Console {
         }
     }
 
-    /// Creates the operator's first password, if there is none, in parallel with the start of the node. It is shown once, with the
-    /// addresses.
+    /// Creates the operator's first password, if there is none, in parallel with the start of the node. It is shown
+    /// once, with the addresses.
     pub fn generate_password(&mut self, file: PasswordFile) {
         let thread = thread::Builder::new().name("password".into()).spawn(move || file.create_initial());
         self.password_thread = thread.inspect_err(|err| tracing::warn!(%err, "no thread for the first password")).ok();
@@ -56,7 +56,8 @@ impl Console {
             Some(Ok(Ok(Some(password)))) => {
                 let password = self.paint.bold(&password);
                 self.print_line(&format!(
-                    "\nsign in to the manager as admin with {password} (shown once; `wkctl manager password` makes another)"
+                    "\nsign in to the manager as admin with {password} (shown once; `wkctl manager password` makes \
+                     another)"
                 ));
             }
             Some(Ok(Err(err))) => self.print_line(&format!("warning: no first password for the manager: {err}")),
@@ -75,7 +76,9 @@ impl Console {
 
     /// Prints one line or paragraph.
     pub fn print_line(&mut self, text: &str) {
-        if self.dropped_lines > 0 && self.out.push(format!("{} lines are missing here: nobody read this output", self.dropped_lines)) {
+        if self.dropped_lines > 0
+            && self.out.push(format!("{} lines are missing here: nobody read this output", self.dropped_lines))
+        {
             self.dropped_lines = 0;
         }
         self.dropped_lines += u64::from(!self.out.push(text.to_owned()));
@@ -97,7 +100,10 @@ impl Console {
     /// Prints the first lines.
     pub fn print_banner(&mut self, node_id: u16, pid: u32, data: &str) {
         let name = self.paint.bold("WuKongIM");
-        self.print_line(&format!("{name} {} · node {node_id} · supervisor {pid} · data {data}", env!("CARGO_PKG_VERSION")));
+        self.print_line(&format!(
+            "{name} {} · node {node_id} · supervisor {pid} · data {data}",
+            env!("CARGO_PKG_VERSION")
+        ));
     }
 
     /// Prints a message about one instance.
@@ -145,7 +151,9 @@ impl Console {
 
 /// Writes lines to `out`. If the reader is gone, lines are discarded, and the node goes on.
 fn line_writer(mut out: impl Write + Send + 'static) -> OutputQueue<String> {
-    OutputQueue::new("console", LINES_MAX, move |text| writeln!(out, "{text}").and_then(|()| out.flush()).unwrap_or_default())
+    OutputQueue::new("console", LINES_MAX, move |text| {
+        writeln!(out, "{text}").and_then(|()| out.flush()).unwrap_or_default()
+    })
 }
 
 #[cfg(test)]
@@ -167,13 +175,15 @@ mod tests {
         };
         let text = "x".repeat(1_000);
         let mut lines = 0;
-        // A pipe holds 64 of these lines, and the queue holds about a thousand. Nobody reads them, so both are soon full.
+        // A pipe holds 64 of these lines, and the queue holds about a thousand. Nobody reads them, so both are soon
+        // full.
         while lines < 2_000 || console.dropped_lines == 0 {
             console.print_line(&text);
             lines += 1;
         }
         let dropped_lines = console.dropped_lines;
-        let parse_dropped = |line: &str| line.strip_suffix(" lines are missing here: nobody read this output")?.parse::<u64>().ok();
+        let parse_dropped =
+            |line: &str| line.strip_suffix(" lines are missing here: nobody read this output")?.parse::<u64>().ok();
         let reader_thread = std::thread::spawn(move || {
             let mut output = String::new();
             reader.read_to_string(&mut output).unwrap();

@@ -1,5 +1,5 @@
-//! Control thread. It serves `control.sock` for `wkctl` and `node.sock` for the daemons, answers queries from snapshots, and sends commands
-//! to the engine through one queue.
+//! Control thread. It serves `control.sock` for `wkctl` and `node.sock` for the daemons, answers queries from
+//! snapshots, and sends commands to the engine through one queue.
 
 use std::time::Duration;
 
@@ -39,7 +39,8 @@ pub(crate) use responses::{graph, plan_response as plan_reply};
 pub use shared::ControlState;
 
 impl ControlState {
-    /// Status, marked as degraded if a component of a ready daemon does not work. With `deep`, it lists the components of all daemons.
+    /// Status, marked as degraded if a component of a ready daemon does not work. With `deep`, it lists the components
+    /// of all daemons.
     async fn full_status(&self, snapshot: &Snapshot, names: &[String], deep: bool) -> pb::Snapshot {
         let mut status = self.status(snapshot, names);
         if self.check_components(&mut status.instances, deep).await && status.overall == NodeState::Ready.name() {
@@ -48,8 +49,8 @@ impl ControlState {
         status
     }
 
-    /// Adds components that do not work to the explanation of one instance. Also updates the first entry in the chain of causes, which is
-    /// the same instance.
+    /// Adds components that do not work to the explanation of one instance. Also updates the first entry in the chain
+    /// of causes, which is the same instance.
     async fn explain_components(&self, reply: &mut pb::WhyReply) {
         let Some(instance) = &mut reply.instance else { return };
         if self.check_components(std::slice::from_mut(instance), false).await
@@ -60,14 +61,16 @@ impl ControlState {
         }
     }
 
-    /// Asks the daemons for the state of their components. With `deep`, also adds the components to `instances`. Returns whether a
-    /// component of a ready daemon does not work.
+    /// Asks the daemons for the state of their components. With `deep`, also adds the components to `instances`.
+    /// Returns whether a component of a ready daemon does not work.
     async fn check_components(&self, instances: &mut [pb::InstanceStatus], deep: bool) -> bool {
-        // Only ask ready daemons that may have something to report. The cluster reports a full disk, the api reports closed channels, and
-        // daemons with TLS report problems with their certificate.
+        // Only ask ready daemons that may have something to report. The cluster reports a full disk, the api reports
+        // closed channels, and daemons with TLS report problems with their certificate.
         let addresses = self.snapshot.borrow().node.addresses.clone();
-        let has_listener = |labels: &[&str]| addresses.iter().any(|a| labels.iter().any(|l| a.split(' ').next() == Some(l)));
-        let should_query = [(Daemon::Cluster, true), (Daemon::Gateway, has_listener(&["wss", "tls"])), (Daemon::Api, true)];
+        let has_listener =
+            |labels: &[&str]| addresses.iter().any(|a| labels.iter().any(|l| a.split(' ').next() == Some(l)));
+        let should_query =
+            [(Daemon::Cluster, true), (Daemon::Gateway, has_listener(&["wss", "tls"])), (Daemon::Api, true)];
         let should_query = |i: &pb::InstanceStatus| {
             i.state() == node::State::Ready
                 && should_query.iter().any(|(daemon, should_query)| *should_query && i.name.starts_with(daemon.name()))
@@ -81,7 +84,8 @@ impl ControlState {
             let response = tokio::time::timeout(METRICS_TIMEOUT, client.components(ComponentsRequest {})).await;
             let Ok(Ok(reply)) = response else { return false };
             let list = reply.into_inner().components.into_iter();
-            instance.components = list.map(|c| pb::Component { name: c.name, serving: c.serving, why: c.why }).collect();
+            instance.components =
+                list.map(|c| pb::Component { name: c.name, serving: c.serving, why: c.why }).collect();
             let degraded = responses::apply_component_health(instance);
             if !deep {
                 instance.components.clear();
@@ -91,7 +95,11 @@ impl ControlState {
         futures_util::future::join_all(queries).await.contains(&true)
     }
 
-    async fn begin_op(&self, kind: OpKind, request: Rq<pb::OpRequest>) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
+    async fn begin_op(
+        &self,
+        kind: OpKind,
+        request: Rq<pb::OpRequest>,
+    ) -> Result<Response<BoxStream<pb::OpEvent>>, Status> {
         let actor = peer::actor(&request);
         let request = Request { kind, params: request.into_inner() };
         if let Err(refusal) = self.check_data_compat(kind, &request.params.names).await {
@@ -106,13 +114,16 @@ impl ControlState {
         names: Vec<String>,
         actor: Actor,
     ) -> Result<Response<pb::CommandReply>, Status> {
-        self.call_engine(move |engine| engine.run_instance_command(command, &names, &actor)).await.map(responses::command_response)
+        self.call_engine(move |engine| engine.run_instance_command(command, &names, &actor))
+            .await
+            .map(responses::command_response)
     }
 }
 
 /// Turns a scale request into a general request for an operation.
 fn scale_request(scale: pb::ScaleRequest) -> Result<(OpKind, pb::OpRequest), Refusal> {
-    let daemon = scale.daemon.parse().map_err(|_| Refusal::new(Exit::NotFound, names::not_a_pool_message(&scale.daemon)))?;
+    let daemon =
+        scale.daemon.parse().map_err(|_| Refusal::new(Exit::NotFound, names::not_a_pool_message(&scale.daemon)))?;
     let pb::ScaleRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = scale;
     let op = pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, ..Default::default() };
     Ok((OpKind::Scale(daemon, u16::try_from(scale.replicas).unwrap_or(u16::MAX)), op))
@@ -232,11 +243,17 @@ impl Supervisor for ControlService {
         // If a daemon is named, explain the slot with the most serious state.
         let matching = snapshot.instances.iter().filter(|v| names::matches_instance(&pattern, &v.name.to_string()));
         let Some(name) = matching.max_by_key(|v| (severity(v.state), std::cmp::Reverse(v.name))).map(|v| v.name) else {
-            let message = names::unknown_name_message(&pattern, &names::valid_names(snapshot.instances.iter().map(|v| v.name)));
-            return Ok(Response::new(pb::WhyReply { code: Exit::NotFound.code().into(), message, ..Default::default() }));
+            let message =
+                names::unknown_name_message(&pattern, &names::valid_names(snapshot.instances.iter().map(|v| v.name)));
+            return Ok(Response::new(pb::WhyReply {
+                code: Exit::NotFound.code().into(),
+                message,
+                ..Default::default()
+            }));
         };
         let explanation = self.0.call_engine(move |engine| engine.explain(name)).await?;
-        let mut reply = explanation.map_or_else(pb::WhyReply::default, |explanation| self.0.why_reply(&snapshot, &explanation));
+        let mut reply =
+            explanation.map_or_else(pb::WhyReply::default, |explanation| self.0.why_reply(&snapshot, &explanation));
         self.0.explain_components(&mut reply).await;
         Ok(Response::new(reply))
     }
@@ -244,7 +261,13 @@ impl Supervisor for ControlService {
     async fn hold(&self, request: Rq<pb::HoldRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         let request = request.into_inner();
-        self.0.run_instance_command(if request.on { InstanceCommand::Hold } else { InstanceCommand::Unhold }, request.names, actor).await
+        self.0
+            .run_instance_command(
+                if request.on { InstanceCommand::Hold } else { InstanceCommand::Unhold },
+                request.names,
+                actor,
+            )
+            .await
     }
 
     async fn reset(&self, request: Rq<pb::NamesRequest>) -> Result<Response<pb::CommandReply>, Status> {
@@ -255,7 +278,8 @@ impl Supervisor for ControlService {
     async fn signal(&self, request: Rq<pb::SignalRequest>) -> Result<Response<pb::CommandReply>, Status> {
         let actor = peer::actor(&request);
         let request = request.into_inner();
-        let is_worker = |name: &String| name.parse().is_ok_and(|name: InstanceName| matches!(name.daemon, Daemon::Worker(_)));
+        let is_worker =
+            |name: &String| name.parse().is_ok_and(|name: InstanceName| matches!(name.daemon, Daemon::Worker(_)));
         if actor.operator.is_some() && (request.names.is_empty() || !request.names.iter().all(is_worker)) {
             return Err(Status::permission_denied("pages may kill only workers"));
         }
@@ -267,7 +291,12 @@ impl Supervisor for ControlService {
         let actor = peer::actor(&request);
         let pb::ReloadRequest { apply, dry_run } = request.into_inner();
         // Read the configuration on this thread, so that a slow disk cannot block the engine.
-        let loaded = self.0.call_engine(|engine| engine.config()).await?.reload().map_err(|error| crate::error_chain::format_chain(&error));
+        let loaded = self
+            .0
+            .call_engine(|engine| engine.config())
+            .await?
+            .reload()
+            .map_err(|error| crate::error_chain::format_chain(&error));
         let result = self.0.call_engine(move |engine| engine.reload(loaded, apply, dry_run, Some(&actor))).await?;
         Ok(Response::new(responses::reload_response(result)))
     }
@@ -286,14 +315,20 @@ impl Supervisor for ControlService {
         let request = request.into_inner();
         let snapshot = self.0.snapshot.borrow().clone();
         let matches_name = |name: &String, v: &InstanceView| names::matches_instance(name, &v.name.to_string());
-        let is_unknown = |name: &&String| *name != "supervisor" && !snapshot.instances.iter().any(|v| matches_name(name, v));
+        let is_unknown =
+            |name: &&String| *name != "supervisor" && !snapshot.instances.iter().any(|v| matches_name(name, v));
         if let Some(name) = request.names.iter().find(is_unknown) {
             let known = names::valid_names(snapshot.instances.iter().map(|v| v.name));
             return Err(Status::not_found(names::unknown_name_message(name, &known)));
         }
-        let is_selected = |v: &&InstanceView| request.names.is_empty() || request.names.iter().any(|n| matches_name(n, v));
-        let mut logs: Vec<_> =
-            snapshot.instances.iter().filter(is_selected).map(|v| (v.name.to_string(), self.0.config.log_path(v.name))).collect();
+        let is_selected =
+            |v: &&InstanceView| request.names.is_empty() || request.names.iter().any(|n| matches_name(n, v));
+        let mut logs: Vec<_> = snapshot
+            .instances
+            .iter()
+            .filter(is_selected)
+            .map(|v| (v.name.to_string(), self.0.config.log_path(v.name)))
+            .collect();
         if request.names.iter().any(|n| n == "supervisor") {
             logs.push(("supervisor".into(), self.0.config.supervisor_log_path()));
         }
@@ -313,7 +348,8 @@ impl Supervisor for ControlService {
 
     async fn reexec(&self, request: Rq<pb::ReexecRequest>) -> Result<Response<pb::ReexecReply>, Status> {
         let actor = peer::actor(&request);
-        // Programs are installed together. Refuse if the new cluster program cannot read the data, because the upgrade could not be completed.
+        // Programs are installed together. Refuse if the new cluster program cannot read the data, because the upgrade
+        // could not be completed.
         if let Err(refusal) = self.0.check_data_compat(OpKind::Roll, &[]).await {
             return Ok(Response::new(pb::ReexecReply { code: refusal.code(), message: refusal.message }));
         }

@@ -1,5 +1,5 @@
-//! The engine passes process events to the [`Table`], which makes all decisions, and carries out the actions that it returns. The engine owns every
-//! child process and runs on the main thread.
+//! The engine passes process events to the [`Table`], which makes all decisions, and carries out the actions that it
+//! returns. The engine owns every child process and runs on the main thread.
 
 mod actions;
 mod adoption;
@@ -209,8 +209,8 @@ impl Engine {
         self.published.subscribe()
     }
 
-    /// Starts the node and runs it until it has to end. Returns the exit code and the locks. The caller keeps the locks until it has
-    /// removed the sockets.
+    /// Starts the node and runs it until it has to end. Returns the exit code and the locks. The caller keeps the locks
+    /// until it has removed the sockets.
     ///
     /// # Errors
     /// The signal handlers cannot be installed.
@@ -277,10 +277,12 @@ impl Engine {
 
     fn next_wakeup(&self) -> Option<Instant> {
         let is_steady = |s: State| matches!(s, State::Ready | State::Down | State::Failed | State::Exited);
-        // If the epoch could not be written to disk, the node table was not published. Try again soon, even if nothing else happens.
+        // If the epoch could not be written to disk, the node table was not published. Try again soon, even if nothing
+        // else happens.
         let unpublished = !self.state_files.has_epoch(self.table.epoch());
-        let is_changing =
-            unpublished || self.published.snapshot().instances.iter().any(|i| !is_steady(i.state)) || !self.table.ops().is_empty();
+        let is_changing = unpublished
+            || self.published.snapshot().instances.iter().any(|i| !is_steady(i.state))
+            || !self.table.ops().is_empty();
         let refresh = is_changing.then(|| Instant::now() + STATUS_REFRESH_INTERVAL);
         let due = self.table.next_deadline().map(|at| self.clock_origin + at);
         let retry_at = self.first_start.as_ref().and_then(FirstStart::retry_at);

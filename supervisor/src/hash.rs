@@ -12,6 +12,9 @@ mod tests {
     /// Source: the test suite of the algorithm's authors.
     #[test]
     fn matches_reference_vectors() {
-        assert_eq!([&b""[..], b"a", b"foobar"].map(fnv1a), [0xcbf2_9ce4_8422_2325, 0xaf63_dc4c_8601_ec8c, 0x8594_4171_f739_67e8]);
+        assert_eq!(
+            [&b""[..], b"a", b"foobar"].map(fnv1a),
+            [0xcbf2_9ce4_8422_2325, 0xaf63_dc4c_8601_ec8c, 0x8594_4171_f739_67e8]
+        );
     }
 }

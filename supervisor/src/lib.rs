@@ -1,12 +1,13 @@
 //! Starts, watches, restarts and stops the daemons of one node.
 //!
-//! Threads: the *engine* (main thread, current-thread runtime) owns the [`table::Table`] and every fork, pidfd, timer and health watch. The
-//! *control* thread serves `control.sock` and `node.sock` from published snapshots. It sends commands to the engine through one bounded
-//! queue, so that no client can block the engine.
+//! Threads: the *engine* (main thread, current-thread runtime) owns the [`table::Table`] and every fork, pidfd, timer
+//! and health watch. The *control* thread serves `control.sock` and `node.sock` from published snapshots. It sends
+//! commands to the engine through one bounded queue, so that no client can block the engine.
 //!
-//! Invariants: [`table`] makes all decisions, and other modules carry them out. Each instance has at most one live process. Signals are
-//! sent through a pidfd, so that they never reach another process. The only exception is the process group of a child that is not reaped
-//! yet, which is signalled by its id. Children do not write their output into a pipe to the supervisor, so neither can block the other.
+//! Invariants: [`table`] makes all decisions, and other modules carry them out. Each instance has at most one live
+//! process. Signals are sent through a pidfd, so that they never reach another process. The only exception is the
+//! process group of a child that is not reaped yet, which is signalled by its id. Children do not write their output
+//! into a pipe to the supervisor, so neither can block the other.
 //!
 //! This crate deliberately has no consensus, storage or message handling.
 

@@ -2,21 +2,25 @@
 
 use std::time::Duration;
 
-use wk_telemetry::{CounterGrid, CounterVec, Histogram, HistogramGrid, HistogramVec, IntCounter, LATENCY_BUCKETS_S, Metrics};
+use wk_telemetry::{
+    CounterGrid, CounterVec, Histogram, HistogramGrid, HistogramVec, IntCounter, LATENCY_BUCKETS_S, Metrics,
+};
 use wk_types::{Daemon, Exit};
 
 use crate::observe::timing::{PHASES, phases};
 use crate::table::cause::Cause;
 use crate::table::{Measurement, OpKind, TerminationStep};
 
-const CAUSES: [&str; 10] = ["exit", "signal", "unknown", "spawn", "start-timeout", "hang", "identity", "oom", "daemonised", "unready"];
+const CAUSES: [&str; 10] =
+    ["exit", "signal", "unknown", "spawn", "start-timeout", "hang", "identity", "oom", "daemonised", "unready"];
 const SIGNALS: [&str; 3] = ["term", "abort", "kill"];
 const OPS: [&str; 5] = ["start", "stop", "restart", "roll", "scale"];
 const RESULTS: [&str; 3] = ["ok", "cancelled", "failed"];
 
 /// Histogram buckets for operations and stops. Unit: s.
 const OP_BUCKETS_S: [f64; 10] = [0.01, 0.05, 0.1, 0.5, 1.0, 2.5, 5.0, 15.0, 60.0, 300.0];
-/// Histogram buckets for the phases of a start. An exec takes about a millisecond, a long replay takes minutes. Unit: s.
+/// Histogram buckets for the phases of a start. An exec takes about a millisecond, a long replay takes minutes. Unit:
+/// s.
 const START_BUCKETS_S: [f64; 9] = [0.001, 0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0, 600.0];
 
 #[derive(Debug)]
@@ -58,14 +62,24 @@ impl Default for Counters {
         let (daemon, cause) = (("daemon", names.as_slice()), ("cause", CAUSES.as_slice()));
         let (op, result) = (("op", OPS.as_slice()), ("result", RESULTS.as_slice()));
         Self {
-            crashes: registry.counter_vec("wk_supervisor_crashes_total", "Processes that crashed, by cause.", "cause", &CAUSES),
+            crashes: registry.counter_vec(
+                "wk_supervisor_crashes_total",
+                "Processes that crashed, by cause.",
+                "cause",
+                &CAUSES,
+            ),
             restarts: registry.counter_grid(
                 "wk_supervisor_restarts_total",
                 "Processes started after a crash, by its cause.",
                 daemon,
                 cause,
             ),
-            signals: registry.counter_vec("wk_supervisor_signals_total", "Signals sent to daemons.", "signal", &SIGNALS),
+            signals: registry.counter_vec(
+                "wk_supervisor_signals_total",
+                "Signals sent to daemons.",
+                "signal",
+                &SIGNALS,
+            ),
             escalations: registry.counter_vec(
                 "wk_supervisor_kill_escalations_total",
                 "SIGKILLs because a milder signal did not end a daemon in time.",
@@ -78,15 +92,26 @@ impl Default for Counters {
                 "daemon",
                 &names,
             ),
-            crash_loops: registry.counter_vec("wk_supervisor_crash_loops_total", "Crash loops that began.", "daemon", &names),
+            crash_loops: registry.counter_vec(
+                "wk_supervisor_crash_loops_total",
+                "Crash loops that began.",
+                "daemon",
+                &names,
+            ),
             start_seconds: registry.histogram_grid(
                 "wk_supervisor_start_seconds",
-                "Time of a start: exec, init (to the first answer), wait (for what it requires), handshake, total. Unit: s.",
+                "Time of a start: exec, init (to the first answer), wait (for what it requires), handshake, total. \
+                 Unit: s.",
                 &START_BUCKETS_S,
                 daemon,
                 ("phase", &PHASES),
             ),
-            stop_seconds: registry.histogram_vec("wk_supervisor_stop_seconds", "Time of a requested stop. Unit: s.", &OP_BUCKETS_S, daemon),
+            stop_seconds: registry.histogram_vec(
+                "wk_supervisor_stop_seconds",
+                "Time of a requested stop. Unit: s.",
+                &OP_BUCKETS_S,
+                daemon,
+            ),
             op_seconds: registry.histogram_grid(
                 "wk_supervisor_op_seconds",
                 "Time of starts, stops, restarts, rolls and scales, their waiting included. Unit: s.",
@@ -94,20 +119,34 @@ impl Default for Counters {
                 op,
                 result,
             ),
-            health_rtt: registry.histogram("wk_supervisor_health_rtt_seconds", "Time of a liveness check. Unit: s.", LATENCY_BUCKETS_S),
+            health_rtt: registry.histogram(
+                "wk_supervisor_health_rtt_seconds",
+                "Time of a liveness check. Unit: s.",
+                LATENCY_BUCKETS_S,
+            ),
             engine_lag: registry.histogram(
                 "wk_supervisor_engine_lag_seconds",
                 "Delay of the supervisor in running checks that were due. Unit: s.",
                 LATENCY_BUCKETS_S,
             ),
-            stalls: registry.counter("wk_supervisor_stall_reports_total", "Reports of a daemon that takes no messages from another."),
-            adopted: registry.counter("wk_supervisor_adopted_total", "Processes taken over from an earlier supervisor."),
-            events_dropped: registry.counter("wk_supervisor_events_dropped_total", "Events lost because the supervisor was behind."),
-            events_coalesced: registry
-                .counter("wk_supervisor_events_folded_total", "Events of crash loops that were held back, to be reported as one."),
-            events_unwritten: registry.counter("wk_supervisor_events_unwritten_total", "Events that could not be written to events.jsonl."),
-            log_rotations: registry.counter("wk_supervisor_log_rotations_total", "Logs that reached their size limit and were rotated."),
-            journal_dropped: registry.counter("wk_supervisor_journal_dropped_total", "Events that the systemd journal did not take."),
+            stalls: registry.counter(
+                "wk_supervisor_stall_reports_total",
+                "Reports of a daemon that takes no messages from another.",
+            ),
+            adopted: registry
+                .counter("wk_supervisor_adopted_total", "Processes taken over from an earlier supervisor."),
+            events_dropped: registry
+                .counter("wk_supervisor_events_dropped_total", "Events lost because the supervisor was behind."),
+            events_coalesced: registry.counter(
+                "wk_supervisor_events_folded_total",
+                "Events of crash loops that were held back, to be reported as one.",
+            ),
+            events_unwritten: registry
+                .counter("wk_supervisor_events_unwritten_total", "Events that could not be written to events.jsonl."),
+            log_rotations: registry
+                .counter("wk_supervisor_log_rotations_total", "Logs that reached their size limit and were rotated."),
+            journal_dropped: registry
+                .counter("wk_supervisor_journal_dropped_total", "Events that the systemd journal did not take."),
             registry,
         }
     }
@@ -203,13 +242,23 @@ mod tests {
         }
         let page = counters.render();
         let count_ones = |family: &str| page.lines().filter(|l| l.starts_with(family) && l.ends_with(" 1")).count();
-        assert_eq!((count_ones("wk_supervisor_crashes_total"), count_ones("wk_supervisor_restarts_total")), (10, 10), "{page}");
-        assert_eq!((count_ones("wk_supervisor_health_misses_total"), count_ones("wk_supervisor_op_seconds_count")), (7, 5), "{page}");
+        assert_eq!(
+            (count_ones("wk_supervisor_crashes_total"), count_ones("wk_supervisor_restarts_total")),
+            (10, 10),
+            "{page}"
+        );
+        assert_eq!(
+            (count_ones("wk_supervisor_health_misses_total"), count_ones("wk_supervisor_op_seconds_count")),
+            (7, 5),
+            "{page}"
+        );
     }
 
     #[test]
     fn merge_keeps_metric_families_together() {
-        let page = |n: u32| format!("# HELP a Text.\n# TYPE a counter\na {n}\n# HELP b Text.\n# TYPE b gauge\nb{{x=\"y\"}} {n}\n");
+        let page = |n: u32| {
+            format!("# HELP a Text.\n# TYPE a counter\na {n}\n# HELP b Text.\n# TYPE b gauge\nb{{x=\"y\"}} {n}\n")
+        };
         let merged = merge(&[("cluster@0".into(), page(1)), ("api@0".into(), page(2))]);
         assert_eq!(
             merged,

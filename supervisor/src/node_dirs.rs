@@ -13,8 +13,8 @@ use crate::engine::proc;
 use crate::resource_limits::FORK_TO_EXEC_TIMEOUT;
 
 /// Hint for the case that a supervisor with the same node id uses another data folder, and so is probably another node.
-const OTHER_NODE_HINT: &str =
-    ". It has another data folder: to run a second node on this machine, set another cluster.nodeId and other ports for it";
+const OTHER_NODE_HINT: &str = ". It has another data folder: to run a second node on this machine, set another \
+    cluster.nodeId and other ports for it";
 
 /// File that records the child processes.
 const REGISTRY_FILE: &str = "state";
@@ -70,7 +70,8 @@ impl NodeDirs {
         for path in [&supervisor_dir, logs] {
             DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(io_error("create", path))?;
         }
-        let (owner, uid) = (fs::metadata(dir).map_err(io_error("look at", dir))?.uid(), rustix::process::geteuid().as_raw());
+        let (owner, uid) =
+            (fs::metadata(dir).map_err(io_error("look at", dir))?.uid(), rustix::process::geteuid().as_raw());
         if owner != uid {
             return Err(NodeDirsError::WrongOwner(dir.to_path_buf()));
         }
@@ -90,22 +91,27 @@ impl NodeDirs {
         Ok(Self { dir: dir.to_path_buf(), epoch: EpochFile::in_data_dir(data), locks })
     }
 
-    /// Sets the sticky bit on the base folder if we own it and other users may write to it. As in `/tmp`, they can still create folders
-    /// there, but cannot replace the folder of this node.
+    /// Sets the sticky bit on the base folder if we own it and other users may write to it. As in `/tmp`, they can
+    /// still create folders there, but cannot replace the folder of this node.
     fn set_sticky_bit(base: &Path, uid: u32) -> Result<(), NodeDirsError> {
         let meta = fs::metadata(base).map_err(io_error("look at", base))?;
         let mode = meta.mode() & 0o7777;
         if meta.uid() == uid && mode & 0o022 != 0 && mode & 0o1000 == 0 {
-            fs::set_permissions(base, Permissions::from_mode(mode | 0o1000)).map_err(io_error("set the sticky bit of", base))?;
-            tracing::warn!(folder = %base.display(), "other users may write into the runtime folder: its sticky bit is set now");
+            fs::set_permissions(base, Permissions::from_mode(mode | 0o1000))
+                .map_err(io_error("set the sticky bit of", base))?;
+            tracing::warn!(folder = %base.display(),
+                "other users may write into the runtime folder: its sticky bit is set now");
         }
         Ok(())
     }
 
     /// Creates the folders of the sockets and instance locks.
     pub fn create_folders(dir: &Path) -> Result<(), NodeDirsError> {
-        let create_dir = |path: &Path, mode| DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path));
-        // Other users may have nodes in the base folder, so everyone may write to it, as to /tmp. Everything below it is private.
+        let create_dir = |path: &Path, mode| {
+            DirBuilder::new().recursive(true).mode(mode).create(path).map_err(io_error("create", path))
+        };
+        // Other users may have nodes in the base folder, so everyone may write to it, as to /tmp. Everything below it
+        // is private.
         if let Some(base) = dir.parent() {
             create_dir(base, 0o1777)?;
         }
@@ -148,8 +154,8 @@ impl NodeDirs {
         dir.join(REGISTRY_FILE).try_exists().is_ok_and(|exists| exists)
     }
 
-    /// Whether a live supervisor holds the lock of this folder. The child of a dead one can also hold the lock for a moment, and does not
-    /// count.
+    /// Whether a live supervisor holds the lock of this folder. The child of a dead one can also hold the lock for a
+    /// moment, and does not count.
     #[must_use]
     pub fn is_locked(dir: &Path) -> bool {
         let Ok(mut lock) = OpenOptions::new().read(true).write(true).open(dir.join("lock")) else { return false };
@@ -178,7 +184,13 @@ impl NodeDirs {
 }
 
 fn take_lock(path: &Path) -> Result<File, NodeDirsError> {
-    let mut file = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path).map_err(io_error("open", path))?;
+    let mut file = OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .open(path)
+        .map_err(io_error("open", path))?;
     let deadline = Instant::now() + FORK_TO_EXEC_TIMEOUT;
     loop {
         let holder = match file.try_lock() {
@@ -186,14 +198,16 @@ fn take_lock(path: &Path) -> Result<File, NodeDirsError> {
             Err(TryLockError::WouldBlock) => holder(&mut file),
             Err(TryLockError::Error(e)) => return Err(io_error("lock", path)(e)),
         };
-        // A supervisor that is killed between fork and exec leaves its lock to the child, which releases it in a moment.
+        // A supervisor that is killed between fork and exec leaves its lock to the child, which releases it in a
+        // moment.
         if holder.is_none_or(is_alive) || Instant::now() >= deadline {
             let holder = holder.map_or_else(|| "pid unknown".to_owned(), |pid| format!("pid {pid}"));
             return Err(NodeDirsError::Locked { path: path.to_path_buf(), holder, hint: "" });
         }
         std::thread::park_timeout(Duration::from_millis(2));
     }
-    // Overwrite the old line with one of the same length, because truncating the file first delays a start by half a millisecond on ext4.
+    // Overwrite the old line with one of the same length, because truncating the file first delays a start by half a
+    // millisecond on ext4.
     let line = format!("pid {:<10}\n", std::process::id());
     file.write_all_at(line.as_bytes(), 0).map_err(io_error("write", path))?;
     Ok(file)
@@ -214,8 +228,8 @@ fn is_alive(pid: u32) -> bool {
 mod tests {
     use super::*;
 
-    /// Opens folders again in the same process. It retries, because a child that another test is starting has copies of the locks until its
-    /// exec.
+    /// Opens folders again in the same process. It retries, because a child that another test is starting has copies of
+    /// the locks until its exec.
     fn open_with_retry(open: impl Fn() -> Result<NodeDirs, NodeDirsError>) -> NodeDirs {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
@@ -250,7 +264,9 @@ mod tests {
         fs::create_dir(&runtime_base).unwrap();
         for (before, after) in [(0o777, 0o1777), (0o755, 0o755), (0o1777, 0o1777)] {
             fs::set_permissions(&runtime_base, Permissions::from_mode(before)).unwrap();
-            drop(open_with_retry(|| NodeDirs::open(&runtime_base.join("1001"), &base.path().join("data"), &base.path().join("logs"))));
+            drop(open_with_retry(|| {
+                NodeDirs::open(&runtime_base.join("1001"), &base.path().join("data"), &base.path().join("logs"))
+            }));
             assert_eq!(fs::metadata(&runtime_base).unwrap().mode() & 0o7777, after);
         }
         NodeDirs::create_folders(&base.path().join("new/1001")).unwrap();
@@ -275,7 +291,8 @@ mod tests {
         });
         open().unwrap();
         child_exec.join().unwrap();
-        let locks = [base.path().join("run/lock"), base.path().join("data/supervisor/lock")].map(|p| fs::read_to_string(p).unwrap());
+        let locks = [base.path().join("run/lock"), base.path().join("data/supervisor/lock")]
+            .map(|p| fs::read_to_string(p).unwrap());
         assert_eq!(
             locks.map(|text| text.trim().to_owned()),
             [format!("pid {}", std::process::id()), format!("pid {}", std::process::id())]
@@ -285,7 +302,11 @@ mod tests {
     #[test]
     fn epoch_never_decreases() {
         let base = tempfile::tempdir().unwrap();
-        let open = || open_with_retry(|| NodeDirs::open(&base.path().join("run"), &base.path().join("data"), &base.path().join("logs")));
+        let open = || {
+            open_with_retry(|| {
+                NodeDirs::open(&base.path().join("run"), &base.path().join("data"), &base.path().join("logs"))
+            })
+        };
         let node_dirs = open();
         assert_eq!(node_dirs.next_epoch().unwrap(), 1);
         assert_eq!(node_dirs.epoch().unwrap(), 1);

@@ -1,5 +1,5 @@
-//! Output queue for readers that may be slow: a stopped terminal (Ctrl-S), a full pipe, the journal, systemd. A separate thread writes, so
-//! that a slow reader delays only its own messages.
+//! Output queue for readers that may be slow: a stopped terminal (Ctrl-S), a full pipe, the journal, systemd. A
+//! separate thread writes, so that a slow reader delays only its own messages.
 
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::thread::Builder;
@@ -21,7 +21,8 @@ enum QueueItem<T> {
 pub(crate) struct OutputQueue<T>(SyncSender<QueueItem<T>>);
 
 impl<T: Send + 'static> OutputQueue<T> {
-    /// Starts the thread, which calls `write` for each message and ends when this is dropped. At most `max` messages wait.
+    /// Starts the thread, which calls `write` for each message and ends when this is dropped. At most `max` messages
+    /// wait.
     pub(crate) fn new(name: &str, max: usize, mut write: impl FnMut(T) + Send + 'static) -> Self {
         let (tx, queue) = sync_channel(max);
         let run = move || {
@@ -40,8 +41,8 @@ impl<T: Send + 'static> OutputQueue<T> {
 }
 
 impl<T> OutputQueue<T> {
-    /// Queues a message. False: the queue is full, and the message is lost. Returns true if the thread has ended, because a missing reader
-    /// is not an error.
+    /// Queues a message. False: the queue is full, and the message is lost. Returns true if the thread has ended,
+    /// because a missing reader is not an error.
     pub(crate) fn push(&self, item: T) -> bool {
         !matches!(self.0.try_send(QueueItem::Message(item)), Err(TrySendError::Full(_)))
     }

@@ -1,4 +1,5 @@
-//! Ends the process when any thread panics. This is safer than running without that thread, because the next supervisor adopts the daemons.
+//! Ends the process when any thread panics. This is safer than running without that thread, because the next supervisor
+//! adopts the daemons.
 
 use std::panic;
 
@@ -33,7 +34,13 @@ mod tests {
         }
         let name = "panic::tests::row_33_a_panic_in_any_thread_ends_the_process";
         let mut command = Command::new(std::env::current_exe().unwrap());
-        let status = command.args(["--exact", name]).env(PANIC_ENV_VAR, "1").stdout(Stdio::null()).stderr(Stdio::null()).status().unwrap();
+        let status = command
+            .args(["--exact", name])
+            .env(PANIC_ENV_VAR, "1")
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status()
+            .unwrap();
         assert_eq!(status.signal(), Some(libc::SIGABRT));
     }
 }

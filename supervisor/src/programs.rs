@@ -1,4 +1,5 @@
-//! Finds the installed programs. Paths keep their symbolic links, so they lead to the new release after a link such as `current` is changed.
+//! Finds the installed programs. Paths keep their symbolic links, so they lead to the new release after a link such as
+//! `current` is changed.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -34,7 +35,8 @@ impl ProgramLocation {
     }
 }
 
-/// Absolute path by which this program was executed. If it was started by its name, this is the path that the search in `PATH` found.
+/// Absolute path by which this program was executed. If it was started by its name, this is the path that the search in
+/// `PATH` found.
 ///
 /// # Errors
 /// The path is relative and the working folder is gone, or `/proc` cannot be read.
@@ -53,7 +55,8 @@ pub fn invoked_path() -> io::Result<&'static Path> {
 
 /// Makes a path absolute. Prefers the shell's `PWD`, because the kernel has resolved the links in the working folder.
 fn absolute(path: &Path) -> io::Result<PathBuf> {
-    let is_current_dir = |pwd: &PathBuf| fs::canonicalize(pwd).is_ok_and(|real| std::env::current_dir().is_ok_and(|cwd| cwd == real));
+    let is_current_dir =
+        |pwd: &PathBuf| fs::canonicalize(pwd).is_ok_and(|real| std::env::current_dir().is_ok_and(|cwd| cwd == real));
     let stays_inside = !path.components().any(|part| part == Component::ParentDir);
     let pwd = Env::from_process().get("PWD").map(PathBuf::from).filter(|pwd| stays_inside && is_current_dir(pwd));
     std::path::absolute(pwd.unwrap_or_default().join(path))

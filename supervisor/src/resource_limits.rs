@@ -16,13 +16,15 @@ pub const START_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 pub const CRASH_LOOP_COUNT: usize = 5;
 /// Window of [`CRASH_LOOP_COUNT`].
 pub const CRASH_LOOP_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of restarts within [`RESTART_WINDOW`], for all instances together. The first restart of an instance does not count.
+/// Maximum number of restarts within [`RESTART_WINDOW`], for all instances together. The first restart of an instance
+/// does not count.
 pub const RESTARTS_PER_WINDOW_MAX: usize = 10;
 /// Window of [`RESTARTS_PER_WINDOW_MAX`].
 pub const RESTART_WINDOW: Duration = Duration::from_secs(10);
 /// After this many crashes before Ready, a start operation is rolled back.
 pub const START_ATTEMPTS: u32 = 3;
-/// After the first failure, a start waits at most this long for daemons that are still starting, so that it can report their failures too.
+/// After the first failure, a start waits at most this long for daemons that are still starting, so that it can report
+/// their failures too.
 pub const FAILURE_GRACE: Duration = Duration::from_secs(3);
 /// When the required daemons are ready, a start waits this long for optional daemons before it reports its result.
 pub const OPTIONAL_GRACE: Duration = Duration::from_secs(2);
@@ -51,13 +53,15 @@ pub const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 pub const LOG_TAIL_LINES: usize = 20;
 /// Bytes read from the end of a log to find the last [`LOG_TAIL_LINES`] lines. Unit: bytes.
 pub const LOG_TAIL_BYTES: u64 = 64 << 10;
-/// Interval between two checks for logs over `supervisor.logBytes`. A log can exceed this size by what is written in between.
+/// Interval between two checks for logs over `supervisor.logBytes`. A log can exceed this size by what is written in
+/// between.
 pub const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of commands that wait for the engine. More are refused with `RESOURCE_EXHAUSTED`.
 pub const COMMANDS_MAX: usize = 64;
 /// Process events queued from the watching tasks to the engine. A task waits when the queue is full.
 pub const ENGINE_MESSAGES_MAX: usize = 1024;
-/// Maximum number of events of one operation queued for a slow reader. Then the reader is dropped, and the operation continues.
+/// Maximum number of events of one operation queued for a slow reader. Then the reader is dropped, and the operation
+/// continues.
 pub const OP_EVENTS_MAX: usize = 1024;
 /// Maximum number of operations that wait for others. More are refused (exit code 75).
 pub const OPS_WAITING_MAX: usize = 16;
@@ -73,7 +77,8 @@ pub const START_HISTORY_MAX: usize = 5;
 pub const EVENT_RING_CAPACITY: usize = 4096;
 /// Events queued from the engine to the control thread. More are dropped and counted.
 pub const EVENTS_QUEUE_MAX: usize = 1024;
-/// Maximum number of events by which a subscriber may lag. Beyond that, it is told how many it missed, and is disconnected.
+/// Maximum number of events by which a subscriber may lag. Beyond that, it is told how many it missed, and is
+/// disconnected.
 pub const EVENT_LAG_MAX: usize = 512;
 /// The event file is moved to `.1` above this size. Unit: bytes.
 pub const EVENT_FILE_BYTES_MAX: u64 = 16 << 20;
@@ -87,15 +92,18 @@ pub const LOG_FOLLOW_BYTES: u64 = 256 << 10;
 pub const LOG_LINES_MAX: usize = 10_000;
 /// Bytes read from the end of a log to find up to [`LOG_LINES_MAX`] lines. Unit: bytes.
 pub const LOG_READ_BYTES_MAX: u64 = 4 << 20;
-/// A watcher of the status gets a new snapshot at least this often, because CPU, memory and binaries change without an event.
+/// A watcher of the status gets a new snapshot at least this often, because CPU, memory and binaries change without an
+/// event.
 pub const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Longest time between the clone of a child and its exec. During it the child has copies of the supervisor's descriptors.
+/// Longest time between the clone of a child and its exec. During it the child has copies of the supervisor's
+/// descriptors.
 pub const FORK_TO_EXEC_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum number of log files in one stream.
 pub const LOG_STREAM_FILES_MAX: usize = 256;
-/// Descriptor numbers below this are reserved for those passed to a child. The supervisor moves its own above them first.
+/// Descriptor numbers below this are reserved for those passed to a child. The supervisor moves its own above them
+/// first.
 pub const RESERVED_LOW_FDS: i32 = 32;
 /// Soft limit of open files, which the supervisor sets for itself and its children.
 pub const NOFILE_SOFT_LIMIT: u64 = 1 << 20;
@@ -105,10 +113,12 @@ pub const LEFTOVER_DEADLINE: Duration = Duration::from_secs(5);
 pub const LEFTOVER_DEADLINE_CLUSTER: Duration = Duration::from_secs(15);
 
 const _: () = assert!(FAST_DEADLINE.as_millis() < TERM_DEADLINE.as_millis(), "fast shortens");
-const _: () = assert!(TERM_DEADLINE.as_millis() <= TERM_DEADLINE_CLUSTER.as_millis(), "the store gets the longest time");
+const _: () =
+    assert!(TERM_DEADLINE.as_millis() <= TERM_DEADLINE_CLUSTER.as_millis(), "the store gets the longest time");
 /// Longest wait until the processes that a dead daemon left in its control group have ended. The kernel needs 2 ms.
 pub const CGROUP_EMPTY_TIMEOUT: Duration = Duration::from_millis(500);
-/// After a takeover, the old node table stays published until the adopted processes answer health checks, but at most this long.
+/// After a takeover, the old node table stays published until the adopted processes answer health checks, but at most
+/// this long.
 pub const ADOPT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait for a process that a killed supervisor had just forked. It can only be identified after its exec.
 pub const SPAWN_INTENT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -120,11 +130,13 @@ pub const REEXEC_TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(15);
 /// Descriptors kept in reserve for the moment when no others are free. Source: `docs/faults.md`, row 29.
 pub const SPARE_FDS: usize = 16;
-/// Descriptors that the supervisor needs for each instance: pidfd, two connections and their halves, and those of its spawn.
+/// Descriptors that the supervisor needs for each instance: pidfd, two connections and their halves, and those of its
+/// spawn.
 pub const FDS_PER_INSTANCE: usize = 8;
 /// Interval between measurements of a process whose deadline is extended while it makes progress.
 pub const ACTIVITY_SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
-/// Units of activity (1 ms of CPU, 64 KiB of input or output) within [`ACTIVITY_SAMPLE_INTERVAL`] that count as progress. An idle daemon does one or two.
+/// Units of activity (1 ms of CPU, 64 KiB of input or output) within [`ACTIVITY_SAMPLE_INTERVAL`] that count as
+/// progress. An idle daemon does one or two.
 pub const ACTIVITY_UNITS_MIN: u64 = 20;
 /// Progress older than this no longer counts.
 pub const ACTIVITY_WINDOW: Duration = Duration::from_millis(2500);
@@ -132,13 +144,13 @@ pub const ACTIVITY_WINDOW: Duration = Duration::from_millis(2500);
 pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Longest time from spawn to ready for a daemon that makes progress.
 pub const START_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// Longest time to ready for the first start after a restore, which may repair the whole data. A start that is killed earlier would have
-/// to begin again.
+/// Longest time to ready for the first start after a restore, which may repair the whole data. A start that is killed
+/// earlier would have to begin again.
 pub const FIRST_START_TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 /// A cluster daemon that is still flushing is killed after this time.
 pub const HARD_STOP_TIMEOUT: Duration = Duration::from_secs(300);
-/// Interval between two checks for missing sockets in the runtime folder. The check of the logs has the same period, so that an idle control
-/// thread wakes only once for both.
+/// Interval between two checks for missing sockets in the runtime folder. The check of the logs has the same period, so
+/// that an idle control thread wakes only once for both.
 pub const SOCKET_CHECK_INTERVAL: Duration = LOG_CHECK_INTERVAL;
 /// Longest restart delay that an operator can set when killing a process. For a longer delay, stop the instance.
 pub const RESTART_DELAY_MAX: Duration = Duration::from_secs(60);

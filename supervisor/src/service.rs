@@ -1,5 +1,5 @@
-//! Builds the parts of the supervisor in this order, and runs them: folders and locks, takeover from an earlier supervisor, sockets,
-//! control thread, engine.
+//! Builds the parts of the supervisor in this order, and runs them: folders and locks, takeover from an earlier
+//! supervisor, sockets, control thread, engine.
 
 use std::fs::{self, File};
 use std::io;
@@ -82,7 +82,9 @@ impl ServiceError {
             Self::Load(_) => Exit::BadConfig,
             Self::Runtime(NodeDirsError::Locked { .. }) => Exit::Temporary,
             Self::Runtime(NodeDirsError::WrongOwner(_)) => Exit::Denied,
-            Self::Runtime(NodeDirsError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => Exit::Denied,
+            Self::Runtime(NodeDirsError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {
+                Exit::Denied
+            }
             Self::Runtime(NodeDirsError::Io { .. }) | Self::Io { .. } => Exit::Bug,
         }
     }
@@ -123,7 +125,9 @@ pub fn folders(source: &ConfigSource, env: &Env) -> Result<String, ServiceError>
 
 /// Writes the manual pages of a command and its subcommands.
 pub fn write_man(command: clap::Command, dir: &Path) -> Result<Exit, ServiceError> {
-    fs::create_dir_all(dir).and_then(|()| clap_mangen::generate_to(command, dir)).map_err(io_error(dir.display().to_string()))?;
+    fs::create_dir_all(dir)
+        .and_then(|()| clap_mangen::generate_to(command, dir))
+        .map_err(io_error(dir.display().to_string()))?;
     Ok(Exit::Success)
 }
 
@@ -150,10 +154,17 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
     if config.settings.needs_initial_password() {
         console.generate_password(PasswordFile::in_data_dir(&config.data_dir));
     }
-    serve(Arc::new(config), node_dirs, predecessor, console, ProcessResources { env, passed_fds, invocation, sockets, log })
+    serve(
+        Arc::new(config),
+        node_dirs,
+        predecessor,
+        console,
+        ProcessResources { env, passed_fds, invocation, sockets, log },
+    )
 }
 
-/// Checks whether this binary could replace a running supervisor, whose state is on standard input, with the present configuration.
+/// Checks whether this binary could replace a running supervisor, whose state is on standard input, with the present
+/// configuration.
 pub fn reexec_trial(source: &ConfigSource, env: &Env) -> Result<Exit, ServiceError> {
     let config = reexec::run_trial(source, env).map_err(io_error("state of the running supervisor"))??;
     config.spec.check().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
@@ -188,12 +199,17 @@ fn prepare(
     config.spec.check().map_err(|e| io_error(e.to_string())(io::Error::other("graph")))?;
     let (node_dirs, sockets) = match handover {
         Some(handover) => {
-            console.print_line(&format!("supervisor {} goes on with {} processes", env!("CARGO_PKG_VERSION"), handover.process_count()));
+            console.print_line(&format!(
+                "supervisor {} goes on with {} processes",
+                env!("CARGO_PKG_VERSION"),
+                handover.process_count()
+            ));
             (NodeDirs::from_inherited(&config.runtime_dir, &config.data_dir, handover.locks), Some(handover.sockets))
         }
         None => (open_node_dirs(&config, options.replace, console)?, None),
     };
-    let log = logs::open_supervisor_log(&config).map_err(io_error(config.supervisor_log_path().display().to_string()))?;
+    let log =
+        logs::open_supervisor_log(&config).map_err(io_error(config.supervisor_log_path().display().to_string()))?;
     let predecessor = predecessor::find(&config, &node_dirs, passed_fds, sockets.is_some())?;
     if !predecessor.terminated.is_empty() {
         console.print_line(&format!("ended stray processes: {}", predecessor.terminated.join(", ")));
@@ -206,7 +222,8 @@ fn prepare(
     Ok((config, (node_dirs, predecessor), sockets, log))
 }
 
-/// Opens the folders of a node that no other supervisor runs. With `replace`, first ends a supervisor whose daemons are all stopped.
+/// Opens the folders of a node that no other supervisor runs. With `replace`, first ends a supervisor whose daemons are
+/// all stopped.
 fn open_node_dirs(config: &Config, replace: bool, console: &mut Console) -> Result<NodeDirs, ServiceError> {
     raise_nofile();
     let try_open = || NodeDirs::open(&config.runtime_dir, &config.data_dir, &config.logs_dir);
@@ -218,7 +235,12 @@ fn open_node_dirs(config: &Config, replace: bool, console: &mut Console) -> Resu
         installation::clear_units_marker(base);
     }
     console.print_banner(config.node_id, std::process::id(), &config.data_dir.display().to_string());
-    for warning in config.ignored_problems.iter().map(wk_config::Problem::to_ignored_warning).chain(config.warnings.iter().cloned()) {
+    for warning in config
+        .ignored_problems
+        .iter()
+        .map(wk_config::Problem::to_ignored_warning)
+        .chain(config.warnings.iter().cloned())
+    {
         console.print_line(&format!("warning: {warning}"));
     }
     Ok(node_dirs)
@@ -244,19 +266,22 @@ fn serve(
     let ProcessResources { env, passed_fds, invocation, sockets: [control, node_socket], log } = resources;
     rustix::stdio::dup2_stderr(log).map_err(|e| io_error("log")(e.into()))?;
     let filter = env.get("WK_LOG").unwrap_or_else(|| config.settings.log_filter());
-    let log = wk_telemetry::init(filter, wk_telemetry::Format::Text).map_err(|e| io_error("log filter")(io::Error::other(e)))?;
+    let log = wk_telemetry::init(filter, wk_telemetry::Format::Text)
+        .map_err(|e| io_error("log filter")(io::Error::other(e)))?;
     let dup_socket = |socket: &UnixListener| socket.as_fd().try_clone_to_owned().map_err(io_error("copy a socket"));
-    let reexec_context = ReexecContext { invocation, control: dup_socket(&control)?, node_table: dup_socket(&node_socket)? };
+    let reexec_context =
+        ReexecContext { invocation, control: dup_socket(&control)?, node_table: dup_socket(&node_socket)? };
     let (commands_tx, commands) = mpsc::channel(COMMANDS_MAX);
     let (events_tx, events) = mpsc::channel(EVENTS_QUEUE_MAX);
     let counters = Arc::new(Counters::default());
     if config.settings.supervisor.sandbox && !sandbox::is_available() {
         tracing::warn!("no Landlock: daemons can write wherever their user can; `wksupervisor check` says more");
     }
-    let journal =
-        Journal::open(&config.settings.supervisor.journal, env, counters.clone()).map_err(io_error("a socket for the journal"))?;
+    let journal = Journal::open(&config.settings.supervisor.journal, env, counters.clone())
+        .map_err(io_error("a socket for the journal"))?;
     let hub = EventHub::open(&config.logs_dir, counters.clone()).with_journal(journal);
-    let executor = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io_error("start the engine"))?;
+    let executor =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io_error("start the engine"))?;
     orphans::become_subreaper().map_err(io_error("become the parent of orphans"))?;
     let cgroups = Cgroups::open(&config.cgroup);
     let containment = match &cgroups {
@@ -292,9 +317,11 @@ fn serve(
         sampler: Arc::default(),
     };
     let (shutdown_tx, shutdown_rx) = oneshot::channel();
-    let thread = spawn_control_thread([control, node_socket], state, events, shutdown_rx, notify::watchdog_interval(env))?;
+    let thread =
+        spawn_control_thread([control, node_socket], state, events, shutdown_rx, notify::watchdog_interval(env))?;
     let (code, locks) = executor.block_on(engine.run()).map_err(io_error("install signal handlers"))?;
-    // The engine has ended, and with it every stream of the control thread. Give the thread a moment to send what is queued.
+    // The engine has ended, and with it every stream of the control thread. Give the thread a moment to send what is
+    // queued.
     drop(shutdown_tx);
     let deadline = Instant::now() + CONTROL_FLUSH_TIMEOUT;
     while !thread.is_finished() && Instant::now() < deadline {
@@ -316,7 +343,10 @@ fn spawn_control_thread(
     mut shutdown_rx: oneshot::Receiver<()>,
     watchdog: Option<Duration>,
 ) -> Result<JoinHandle<()>, ServiceError> {
-    let executor = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(io_error("start the control thread"))?;
+    let executor = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(io_error("start the control thread"))?;
     let serve = async move {
         let (stop_tx, stop) = tokio::sync::watch::channel(false);
         let stopped = |mut stop: tokio::sync::watch::Receiver<bool>| async move {
@@ -329,7 +359,8 @@ fn spawn_control_thread(
         let incoming = |kind, listener| connections(kind, listener, state.config.clone(), state.commands.clone());
         let mut snapshot_rx = state.snapshot.clone();
         let control = async {
-            // Wait for the first snapshot. Until then the engine does not know the daemons of an earlier supervisor, so their calls would be refused.
+            // Wait for the first snapshot. Until then the engine does not know the daemons of an earlier supervisor, so
+            // their calls would be refused.
             drop(snapshot_rx.changed().await);
             let incoming = incoming(SocketKind::Control, control).map_err(ServeError::Listener)?;
             let (routes, options) = (Routes::new(service), wk_rpc::ServeOptions::default());
@@ -337,13 +368,18 @@ fn spawn_control_thread(
         };
         let node_table = async {
             let incoming = incoming(SocketKind::NodeTable, node_socket).map_err(ServeError::Listener)?;
-            let (routes, options) = (Routes::new(NodeTableServer::new(NodeService(state.clone()))), wk_rpc::ServeOptions::default());
+            let (routes, options) =
+                (Routes::new(NodeTableServer::new(NodeService(state.clone()))), wk_rpc::ServeOptions::default());
             wk_rpc::serve_incoming(incoming.map(Ok), routes, options, stopped(stop.clone())).await
         };
         let (config, snapshot) = (state.config.clone(), state.snapshot.clone());
         let writers = move || logs::writers(&config, &snapshot.borrow());
-        let log_task =
-            logs::maintain(state.config.logs_dir.clone(), state.config.settings.supervisor.log_bytes.0, state.counters.clone(), writers);
+        let log_task = logs::maintain(
+            state.config.logs_dir.clone(),
+            state.config.settings.supervisor.log_bytes.0,
+            state.counters.clone(),
+            writers,
+        );
         let pings = notify::run_watchdog_pings(watchdog, state.commands.clone());
         let background = async move {
             // `pings` and `log_task` never end by themselves. An error means that the engine is gone.
@@ -360,5 +396,8 @@ fn spawn_control_thread(
             }
         }
     };
-    std::thread::Builder::new().name("control".into()).spawn(move || executor.block_on(serve)).map_err(io_error("start the control thread"))
+    std::thread::Builder::new()
+        .name("control".into())
+        .spawn(move || executor.block_on(serve))
+        .map_err(io_error("start the control thread"))
 }

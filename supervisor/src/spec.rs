@@ -24,7 +24,8 @@ pub struct DaemonSpec {
     pub binary: &'static str,
     /// Arguments of the program.
     pub args: Vec<&'static str>,
-    /// Daemons that run inside the process of this one. They have their own sockets and rows in the node table, but no process of their own.
+    /// Daemons that run inside the process of this one. They have their own sockets and rows in the node table, but no
+    /// process of their own.
     pub hosted: Vec<Daemon>,
     /// Whether it accepts clients. It then receives `Admit` after a start, and `Quiesce` as the first step of a stop.
     pub accepts_clients: bool,
@@ -38,7 +39,8 @@ pub struct DaemonSpec {
     pub hard_stop_timeout: Option<Duration>,
     /// Restart delays, liveness checks and limits from the configuration.
     pub policy: DaemonPolicy,
-    /// `oom_score_adj`: the process with the highest value is killed first when the machine has no memory left. Why: `docs/supervisor.md` §6.
+    /// `oom_score_adj`: the process with the highest value is killed first when the machine has no memory left. Why:
+    /// `docs/supervisor.md` §6.
     pub oom_score: i16,
 }
 
@@ -59,7 +61,8 @@ impl DaemonSpec {
 pub struct NodeSpec {
     /// Daemons in the order of [`Daemon::ALL`], which is the order of a start.
     pub daemons: BTreeMap<Daemon, DaemonSpec>,
-    /// Time limit for a stop of the whole node. After it, each step gets only [`crate::resource_limits::FAST_DEADLINE`].
+    /// Time limit for a stop of the whole node. After it, each step gets only
+    /// [`crate::resource_limits::FAST_DEADLINE`].
     pub stop_timeout: Duration,
     /// Number of processes that may start at the same time. Not set: no limit.
     pub start_parallelism: Option<NonZeroU16>,
@@ -112,8 +115,11 @@ impl NodeSpec {
             policy: DaemonPolicy::default(),
             oom_score: 200,
         };
-        let worker =
-            |pool: Pool| DaemonSpec { args: vec!["--pool", pool.name()], oom_score: 500, ..default_spec("wk-worker", Worker(pool)) };
+        let worker = |pool: Pool| DaemonSpec {
+            args: vec!["--pool", pool.name()],
+            oom_score: 500,
+            ..default_spec("wk-worker", Worker(pool))
+        };
         let daemons = BTreeMap::from([
             (
                 Cluster,
@@ -134,7 +140,8 @@ impl NodeSpec {
         Self { daemons, stop_timeout: STOP_TIMEOUT, start_parallelism: None }
     }
 
-    /// Runs all worker pools in the process of the user pool. Messages then cross fewer processes, but the pools crash together.
+    /// Runs all worker pools in the process of the user pool. Messages then cross fewer processes, but the pools crash
+    /// together.
     #[must_use]
     pub fn with_single_worker_process(mut self) -> Self {
         let host = Daemon::Worker(Pool::User);
@@ -157,7 +164,8 @@ impl NodeSpec {
 
     /// A daemon and the daemons that run inside its process.
     pub fn daemons_in_process(&self, daemon: Daemon) -> impl Iterator<Item = Daemon> + '_ {
-        std::iter::once(daemon).chain(self.daemons.get(&daemon).into_iter().flat_map(|spec| spec.hosted.iter().copied()))
+        std::iter::once(daemon)
+            .chain(self.daemons.get(&daemon).into_iter().flat_map(|spec| spec.hosted.iter().copied()))
     }
 
     /// Longest chain of daemons that have to stop one after the other, and the sum of their deadlines.

@@ -1,13 +1,16 @@
-//! Decides what to do with the daemons, by comparing the desired state with the actual one. This is the core of the supervisor, and it does no I/O.
+//! Decides what to do with the daemons, by comparing the desired state with the actual one. This is the core of the
+//! supervisor, and it does no I/O.
 //!
-//! An *instance*, such as `worker.user@1`, is one numbered *slot* of a daemon. Each start of its process is a new *generation*.
+//! An *instance*, such as `worker.user@1`, is one numbered *slot* of a daemon. Each start of its process is a new
+//! *generation*.
 //!
-//! [`ProcessTable::step`] takes one process event or command and returns actions. It uses no clock, process or socket, so a test can simulate time.
-//! Commands only change the *desired* state, and each step compares it with the actual one. So crashes, stops, scales and restarts can
-//! happen in any order without special rules.
+//! [`ProcessTable::step`] takes one process event or command and returns actions. It uses no clock, process or socket,
+//! so a test can simulate time. Commands only change the *desired* state, and each step compares it with the actual
+//! one. So crashes, stops, scales and restarts can happen in any order without special rules.
 //!
-//! INVARIANT: at most one live process per instance. `Activate` is never sent before all required daemons are Ready. A state that is not
-//! Ready has a reason. Events of an older generation change nothing. [`ProcessTable::check`] asserts these after each step in debug builds.
+//! INVARIANT: at most one live process per instance. `Activate` is never sent before all required daemons are Ready. A
+//! state that is not Ready has a reason. Events of an older generation change nothing. [`ProcessTable::check`] asserts
+//! these after each step in debug builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -57,7 +60,9 @@ mod views;
 
 pub use activity::{ActivitySample, ProgressTracker};
 pub(crate) use instance::name_text;
-pub use instance::{InactiveState, Instance, LastExit, LiveProcess, StartTimes, State, Termination, TerminationStep, severity};
+pub use instance::{
+    InactiveState, Instance, LastExit, LiveProcess, StartTimes, State, Termination, TerminationStep, severity,
+};
 pub use measurement::Measurement;
 pub use op::Op;
 pub use op_queue::QueuedRequest;
@@ -155,7 +160,8 @@ pub enum Action {
     SampleActivity(InstanceName, u64),
     /// Send the signal of this step.
     Signal(InstanceName, u64, TerminationStep),
-    /// Quiesce the node for operation `op`: accept no new work, and finish the accepted work. The responses arrive through [`ProcessTable::on_quiesce_report`].
+    /// Quiesce the node for operation `op`: accept no new work, and finish the accepted work. The responses arrive
+    /// through [`ProcessTable::on_quiesce_report`].
     Quiesce {
         op: u64,
         /// Time left.
@@ -200,8 +206,8 @@ pub struct ProcessTable {
     stopped: BTreeSet<InstanceName>,
     held: BTreeSet<InstanceName>,
     instances: BTreeMap<InstanceName, Instance>,
-    /// Last generation of each removed slot. A slot that comes back continues this count, so that late events of its old processes are
-    /// not applied to new ones.
+    /// Last generation of each removed slot. A slot that comes back continues this count, so that late events of its
+    /// old processes are not applied to new ones.
     removed_generations: BTreeMap<InstanceName, u64>,
     admitted: bool,
     bucket_owners: BucketOwners,
@@ -212,7 +218,8 @@ pub struct ProcessTable {
 }
 
 impl ProcessTable {
-    /// Creates the table of a node that is down. `epoch`: first epoch of the node table; `seed`: for the jitter of the backoff.
+    /// Creates the table of a node that is down. `epoch`: first epoch of the node table; `seed`: for the jitter of the
+    /// backoff.
     pub fn new(spec: NodeSpec, slots: BTreeMap<Daemon, u16>, epoch: u64, seed: u64) -> Self {
         let mut table = Self {
             spec,
@@ -250,7 +257,8 @@ impl ProcessTable {
         self.tick(now)
     }
 
-    /// Applies one of several events that arrived together. The next [`Self::tick`] returns the actions for all of them.
+    /// Applies one of several events that arrived together. The next [`Self::tick`] returns the actions for all of
+    /// them.
     pub fn apply_event(&mut self, now: Time, name: InstanceName, generation: u64, event: ProcessEvent) {
         if self.instances.get(&name).is_some_and(|i| i.generation == generation) {
             // First report the state that the previous event caused, because this event may change the state again.
@@ -261,8 +269,8 @@ impl ProcessTable {
 
     /// Returns the actions that are due at `now`.
     pub fn tick(&mut self, now: Time) -> Vec<Action> {
-        // This loop terminates. It only repeats after a pass that created an action, ended an operation or changed its phase, and each of
-        // these can only happen a finite number of times.
+        // This loop terminates. It only repeats after a pass that created an action, ended an operation or changed its
+        // phase, and each of these can only happen a finite number of times.
         loop {
             let before = self.actions.len();
             self.request_samples(now);
@@ -293,7 +301,9 @@ impl ProcessTable {
                 None if self.held.contains(&i.name) => None,
                 None => process.start_deadline(self.start_timeout(i.name.daemon)),
             },
-            (None, InactiveState::Backoff { until, .. }) if self.is_wanted(i.name) && !self.held.contains(&i.name) => Some(*until),
+            (None, InactiveState::Backoff { until, .. }) if self.is_wanted(i.name) && !self.held.contains(&i.name) => {
+                Some(*until)
+            }
             _ => None,
         });
         let overdue = self.ops().iter().flat_map(|op| [self.stop_overdue_at(op), self.next_overdue_at(op)]).flatten();
@@ -334,8 +344,8 @@ impl ProcessTable {
         self.instances_for(daemon).filter(move |i| i.name.slot < slots && !self.stopped.contains(&i.name))
     }
 
-    /// Starts to terminate a process, or escalates to a later step, such as SIGKILL after SIGTERM. It never returns to an earlier step, so
-    /// a second call does not restart a drain.
+    /// Starts to terminate a process, or escalates to a later step, such as SIGKILL after SIGTERM. It never returns to
+    /// an earlier step, so a second call does not restart a drain.
     fn terminate(&mut self, now: Time, name: InstanceName, cause: Option<Cause>, step: TerminationStep) {
         // An operator has put the instance on hold, perhaps to debug it. A debugger makes every process look hung.
         if cause.is_some() && self.held.contains(&name) {
@@ -388,7 +398,9 @@ impl ProcessTable {
             let timeout = self.start_timeout(name.daemon);
             let Some(process) = self.instances.get(&name).and_then(|i| i.process.as_ref()) else { continue };
             let (step, due) = match &process.termination {
-                Some(termination) => (Some(termination.step), termination.deadline <= now && termination.step < TerminationStep::Stuck),
+                Some(termination) => {
+                    (Some(termination.step), termination.deadline <= now && termination.step < TerminationStep::Stuck)
+                }
                 None => (None, process.start_deadline(timeout).is_some_and(|d| d <= now)),
             };
             match step {
@@ -402,7 +414,8 @@ impl ProcessTable {
                 ),
                 None if self.try_extend_start(now, name) => {}
                 None => {
-                    let should_dump_core = self.spec.daemons.get(&name.daemon).is_some_and(|d| d.policy.abort_on_timeout);
+                    let should_dump_core =
+                        self.spec.daemons.get(&name.daemon).is_some_and(|d| d.policy.abort_on_timeout);
                     self.terminate(
                         now,
                         name,

@@ -1,4 +1,5 @@
-//! Takes over processes, sockets and settings from an earlier supervisor that died or was replaced, and ends leftover processes.
+//! Takes over processes, sockets and settings from an earlier supervisor that died or was replaced, and ends leftover
+//! processes.
 
 pub mod adopt;
 pub mod idle_supervisor;

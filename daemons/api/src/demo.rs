@@ -1,7 +1,9 @@
-//! Chat demo (`docs/demo.md`): a page with two users, who are ordinary clients, and a few routes that do the work of an application's backend.
+//! Chat demo (`docs/demo.md`): a page with two users, who are ordinary clients, and a few routes that do the work of an
+//! application's backend.
 //!
-//! Each visitor gets a session: two users, a group, and a key that authorizes requests for this session only. Requests refer to the users by role
-//! (`ann`, `ben`), never by uid. The rules in [`wk_types::demo`] separate these users from all others.
+//! Each visitor gets a session: two users, a group, and a key that authorizes requests for this session only. Requests
+//! refer to the users by role (`ann`, `ben`), never by uid. The rules in [`wk_types::demo`] separate these users from
+//! all others.
 
 mod assistant;
 mod daemons;
@@ -151,8 +153,8 @@ async fn security_headers(request: axum::extract::Request, next: middleware::Nex
     response
 }
 
-/// One of the two users of a session, authenticated by the key. The key is in the header `Authorization`, or in the query where browsers
-/// cannot send headers.
+/// One of the two users of a session, authenticated by the key. The key is in the header `Authorization`, or in the
+/// query where browsers cannot send headers.
 struct DemoUser {
     session: String,
     /// `ann` or `ben`.
@@ -178,8 +180,10 @@ impl FromRequestParts<Demo> for DemoUser {
     type Rejection = Response;
 
     async fn from_request_parts(parts: &mut Parts, demo: &Demo) -> Result<Self, Response> {
-        let query: Vec<_> = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
-        let header = parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+        let query: Vec<_> =
+            form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes()).into_owned().collect();
+        let header =
+            parts.headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
         let key = header.unwrap_or_else(|| query_value(&query, "key"));
         let session = key.split('.').next().unwrap_or_default().to_owned();
         if !constant_time_eq(demo.session_key(&session).as_bytes(), key.as_bytes()) {

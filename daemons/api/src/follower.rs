@@ -1,4 +1,5 @@
-//! The api on a follower, a node that only keeps a replica of the data. It forwards requests to the serving node ([`crate::proxy`]).
+//! The api on a follower, a node that only keeps a replica of the data. It forwards requests to the serving node
+//! ([`crate::proxy`]).
 
 use std::net::TcpListener;
 use std::pin::pin;
@@ -31,13 +32,18 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     Box::pin(service::run(context, metrics)).await
 }
 
-/// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every node, serving or not.
+/// Alerts operators when this node loses contact with the other nodes, and when contact is restored. It runs on every
+/// node, serving or not.
 fn spawn_isolation_alerts(context: &Context, metrics: &ApiMetrics) {
-    let Some(config) = Config::new(context.config()).ok().filter(|_| context.config().cluster.is_multi_node()) else { return };
+    let Some(config) = Config::new(context.config()).ok().filter(|_| context.config().cluster.is_multi_node()) else {
+        return;
+    };
     let alerts = Alerts::for_isolated_node(&config, &context.config().data_path());
     if alerts.is_enabled() {
         let source = Source::Isolated(Owners::new(context.table(), metrics.owner_retries.clone()), config.node);
-        context.tasks().spawn(context.shutdown_token().run_until_cancelled_owned(alerts.run(source, metrics.alert_failures.clone())));
+        context.tasks().spawn(
+            context.shutdown_token().run_until_cancelled_owned(alerts.run(source, metrics.alert_failures.clone())),
+        );
     }
 }
 
@@ -57,7 +63,13 @@ async fn forward_requests(context: &Context, metrics: &ApiMetrics) -> Result<boo
         registry: context.metrics().clone(),
     };
     let replicated_files = service::replicated_files(context).follow(table.clone()).or_exit(Exit::Temporary)?;
-    let mut ports = FollowerPorts { context, state, tls_config: None, stop: CancellationToken::new(), accept_waiters: JoinSet::new() };
+    let mut ports = FollowerPorts {
+        context,
+        state,
+        tls_config: None,
+        stop: CancellationToken::new(),
+        accept_waiters: JoinSet::new(),
+    };
     for port in [Port::Http, Port::Https, Port::Manager, Port::Clients] {
         if let Some(listener) = context.dup_listener(port.name()).or_exit(Exit::Temporary)? {
             ports.serve(port, &listener)?;
@@ -100,11 +112,18 @@ struct FollowerPorts<'a> {
 impl FollowerPorts<'_> {
     fn serve(&mut self, port: Port, listener: &TcpListener) -> Result<(), Failure> {
         let new_tls_config = || self.context.certificates(service::TLS).server_config(&["http/1.1"]);
-        let tls_config = port.has_tls(self.context.config()).then(|| Arc::clone(self.tls_config.get_or_insert_with(new_tls_config)));
+        let tls_config =
+            port.has_tls(self.context.config()).then(|| Arc::clone(self.tls_config.get_or_insert_with(new_tls_config)));
         let (router, connections) = (router(port, self.state.clone()), self.state.metrics.connections.clone());
-        let (server, mut shutdown) =
-            listen::serve(listener, tls_config, router, connections, port.timeouts(self.context.config()), self.stop.clone())
-                .or_exit(Exit::Failed)?;
+        let (server, mut shutdown) = listen::serve(
+            listener,
+            tls_config,
+            router,
+            connections,
+            port.timeouts(self.context.config()),
+            self.stop.clone(),
+        )
+        .or_exit(Exit::Failed)?;
         let server = async move {
             if let Err(err) = server.await {
                 tracing::error!(%err, port = port.name(), "http server ended");

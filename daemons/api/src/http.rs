@@ -1,5 +1,5 @@
-//! HTTP for programs: [`routes`] decode a request, make one call and encode the answer. [`auth`] and [`status`] are middleware for them. [`internal_api`]
-//! handles requests from other processes of the node.
+//! HTTP for programs: [`routes`] decode a request, make one call and encode the answer. [`auth`] and [`status`] are
+//! middleware for them. [`internal_api`] handles requests from other processes of the node.
 
 pub mod auth;
 mod cross_origin;

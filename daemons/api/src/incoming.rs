@@ -40,7 +40,9 @@ impl Handler for ItemDispatcher {
             }
             let is_handled = match item.kind {
                 Kind::Sendack => ApiSendack::decode(&item.body).map(|ack| self.pending_sends.complete(ack)).is_ok(),
-                Kind::EventDone => EventDone::decode(&item.body).map(|done| self.pending_events.complete(&done)).is_ok(),
+                Kind::EventDone => {
+                    EventDone::decode(&item.body).map(|done| self.pending_events.complete(&done)).is_ok()
+                }
                 _ => false,
             };
             if !is_handled {

@@ -20,10 +20,11 @@
 //! [`service`] starts and stops them all. On a follower, [`follower`] runs instead.
 //!
 //! Invariants
-//! - Rows are written through the worker that owns their key. Only an import bypasses this worker (`docs/links-and-moves.md` §7). Reads go directly
-//!   to the cluster. Read positions in conversations are also written directly, because the larger position always wins.
-//! - The business API takes requests only while the node is admitted and not quiescing. Otherwise it answers 503. The pages for operators are
-//!   available before admission.
+//! - Rows are written through the worker that owns their key. Only an import bypasses this worker
+//!   (`docs/links-and-moves.md` §7). Reads go directly to the cluster. Read positions in conversations are also written
+//!   directly, because the larger position always wins.
+//! - The business API takes requests only while the node is admitted and not quiescing. Otherwise it answers 503. The
+//!   pages for operators are available before admission.
 //! - A webhook cursor moves only past messages that the backend has accepted, or that are stored as dead letters.
 //!
 //! Deliberately absent: caches of rows (the owners have them) and a queue of webhooks (the journal is the queue).

@@ -1,7 +1,8 @@
 //! Serves a port: accepts connections, answers their requests, and closes idle ones to make room for others.
 //!
-//! Unauthenticated clients cannot block a port. The head of a request has a deadline. At the connection limit, a new connection replaces the one that
-//! has been idle for longest ([`connection_limit`]). On the port for clients, busy connections are never replaced, so the new connection waits.
+//! Unauthenticated clients cannot block a port. The head of a request has a deadline. At the connection limit, a new
+//! connection replaces the one that has been idle for longest ([`connection_limit`]). On the port for clients, busy
+//! connections are never replaced, so the new connection waits.
 
 use std::convert::Infallible;
 use std::io;
@@ -47,11 +48,11 @@ const ACCEPT_ERROR_DELAY: Duration = Duration::from_millis(50);
 pub struct Timeouts {
     /// A connection without a request is closed after this time.
     pub idle: Duration,
-    /// Time limit for a client to fetch an answer. After it, the connection is closed. `None`: it is closed only when the client reads nothing for a
-    /// while.
+    /// Time limit for a client to fetch an answer. After it, the connection is closed. `None`: it is closed only when
+    /// the client reads nothing for a while.
     ///
-    /// With a limit, every connection becomes idle sooner or later. So at the connection limit, a new connection waits for an idle one. It never
-    /// replaces a connection that has a request in flight or is downloading a large answer.
+    /// With a limit, every connection becomes idle sooner or later. So at the connection limit, a new connection waits
+    /// for an idle one. It never replaces a connection that has a request in flight or is downloading a large answer.
     pub response: Option<Duration>,
 }
 
@@ -61,11 +62,12 @@ impl Default for Timeouts {
     }
 }
 
-/// Serves `router` on a copy of `listener` until `stop` is cancelled, with TLS when `tls_config` is set. Returns a future that ends when the requests in
-/// flight are finished and the connections closed, and a handle to watch the end. The listener itself stays open, so clients wait in its queue.
+/// Serves `router` on a copy of `listener` until `stop` is cancelled, with TLS when `tls_config` is set. Returns a
+/// future that ends when the requests in flight are finished and the connections closed, and a handle to watch the end.
+/// The listener itself stays open, so clients wait in its queue.
 ///
-/// On a stop, an accepted connection is closed only after its first bytes, or [`FIRST_BYTE_TIMEOUT`] after its accept. So no client is refused, and a
-/// silent client does not delay the stop.
+/// On a stop, an accepted connection is closed only after its first bytes, or [`FIRST_BYTE_TIMEOUT`] after its accept.
+/// So no client is refused, and a silent client does not delay the stop.
 ///
 /// # Errors
 /// The listener cannot be used with the runtime.
@@ -108,7 +110,8 @@ fn serve_with_limit(
             conn_tasks.spawn(port.clone().serve_connection(conn, peer, closing.clone()));
         }
         drop(acceptor);
-        // `closing` immediately ends connections that have sent nothing yet. So first give them time to send their request.
+        // `closing` immediately ends connections that have sent nothing yet. So first give them time to send their
+        // request.
         shutdown_watch.wait_first_bytes().await;
         closing.cancel();
         conn_tasks.close();
@@ -150,7 +153,8 @@ impl PortContext {
         };
         let io = TokioIo::new(MaybeTlsStream::new(conn, self.tls_config.as_ref()));
         let mut http = http1::Builder::new();
-        let mut connection = pin!(http.max_header_size(HEAD_BYTES_MAX).serve_connection(io, service_fn(response)).with_upgrades());
+        let mut connection =
+            pin!(http.max_header_size(HEAD_BYTES_MAX).serve_connection(io, service_fn(response)).with_upgrades());
         // Cancel-safe: `connection` continues below.
         let result = tokio::select! {
             result = &mut connection => result,
@@ -183,7 +187,8 @@ impl ShutdownWatch {
         drop(self.accept_stopped.wait_for(|done| *done).await);
     }
 
-    /// Waits for [`Self::accept_stopped`], and then until every connection has sent something or has had [`FIRST_BYTE_TIMEOUT`] since its accept.
+    /// Waits for [`Self::accept_stopped`], and then until every connection has sent something or has had
+    /// [`FIRST_BYTE_TIMEOUT`] since its accept.
     ///
     /// # Cancel safety
     /// It only waits.
@@ -266,7 +271,8 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let (gauge, stop) = (wk_telemetry::Metrics::new().gauge("wk_api_test", "Open."), CancellationToken::new());
         let router = Router::new().route("/", get(|| async { "hello" }));
-        let (server, shutdown) = serve(&listener, None, router, gauge.clone(), Timeouts::default(), stop.clone()).unwrap();
+        let (server, shutdown) =
+            serve(&listener, None, router, gauge.clone(), Timeouts::default(), stop.clone()).unwrap();
         let server = tokio::spawn(server);
         let client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         while gauge.get() == 0 {
@@ -298,7 +304,11 @@ mod tests {
         let start = Instant::now();
         stop.cancel();
         server.await.unwrap().unwrap();
-        assert!(start.elapsed() >= FIRST_BYTE_TIMEOUT && start.elapsed() < FIRST_BYTE_TIMEOUT * 2, "{:?}", start.elapsed());
+        assert!(
+            start.elapsed() >= FIRST_BYTE_TIMEOUT && start.elapsed() < FIRST_BYTE_TIMEOUT * 2,
+            "{:?}",
+            start.elapsed()
+        );
         assert_eq!(client.read(&mut [0; 1]).await.unwrap(), 0);
     }
 
@@ -330,16 +340,20 @@ mod tests {
             let (chain, key) = cert_authority.issue().unwrap();
             let file = dir.path().join("both.pem");
             std::fs::write(&file, chain + &key).unwrap();
-            let tls_config = Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_rpc::clock::unix_s())
-                .server_config(&["http/1.1"]);
+            let tls_config =
+                Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_rpc::clock::unix_s())
+                    .server_config(&["http/1.1"]);
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let (gauge, stop) = (wk_telemetry::Metrics::new().gauge("wk_api_test", "Open."), CancellationToken::new());
-            let (server, _) = serve(&listener, Some(tls_config), router, gauge, Timeouts::default(), stop.clone()).unwrap();
+            let (server, _) =
+                serve(&listener, Some(tls_config), router, gauge, Timeouts::default(), stop.clone()).unwrap();
             let mut roots = rustls::RootCertStore::empty();
             roots.add(CertificateDer::from_pem_slice(cert_authority.pem().as_bytes()).unwrap()).unwrap();
             let provider = Arc::new(rustls::crypto::ring::default_provider());
-            let builder = rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
-            let connector = tokio_rustls::TlsConnector::from(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()));
+            let builder =
+                rustls::ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
+            let connector =
+                tokio_rustls::TlsConnector::from(Arc::new(builder.with_root_certificates(roots).with_no_client_auth()));
             let (addr, server) = (listener.local_addr().unwrap(), tokio::spawn(server));
             Self { addr, connector, stop, server, _certificate: dir }
         }
@@ -419,7 +433,9 @@ mod tests {
     fn serve_test_port_with(max: usize, timeouts: Timeouts) -> SocketAddr {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let connection_gauge = wk_telemetry::Metrics::new().gauge("wk_api_test", "Open.");
-        let router = Router::new().route("/", get(|| async { "hello" })).route("/large", get(|| async { vec![0_u8; LARGE_BODY_BYTES] }));
+        let router = Router::new()
+            .route("/", get(|| async { "hello" }))
+            .route("/large", get(|| async { vec![0_u8; LARGE_BODY_BYTES] }));
         let slow = || async {
             sleep(Duration::from_secs(29)).await;
             "slow"
@@ -527,7 +543,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_timeout_does_not_apply_during_a_request() {
         let idle = Duration::from_secs(10);
-        let mut client = TcpStream::connect(serve_test_port_with(4, Timeouts { idle, ..Timeouts::default() })).await.unwrap();
+        let mut client =
+            TcpStream::connect(serve_test_port_with(4, Timeouts { idle, ..Timeouts::default() })).await.unwrap();
         client.write_all(b"GET /slow HTTP/1.1\r\nHost: h\r\n\r\n").await.unwrap();
         let mut response = vec![0; 1000];
         let length = client.read(&mut response).await.unwrap();
@@ -549,7 +566,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_head_times_out_but_idle_connection_does_not() {
         let addr = serve_test_port(4);
-        let (mut slow, mut backend) = (TcpStream::connect(addr).await.unwrap(), TcpStream::connect(addr).await.unwrap());
+        let (mut slow, mut backend) =
+            (TcpStream::connect(addr).await.unwrap(), TcpStream::connect(addr).await.unwrap());
         assert!(get_root(&mut backend).await.ends_with("hello"));
         let started = Instant::now();
         while slow.write_all(b"G").await.is_ok() && started.elapsed() < crate::limits::HEAD_TIMEOUT * 3 {

@@ -1,9 +1,9 @@
 //! Forwards requests from a follower to the serving node (`docs/cluster.md` §14).
 //!
-//! [`Proxy`] sends the requests. [`ProxyServer`] receives them on the serving node, through the socket that its api has for other nodes. A
-//! connection begins with [`PREFACE`] and the number of a [`Port`]. The serving node answers with the preface when it accepts requests for
-//! that port. No request is sent before this answer, so if it is missing, no request was carried out. After it, the connection uses HTTP/1.1, and
-//! each request carries the address of its client.
+//! [`Proxy`] sends the requests. [`ProxyServer`] receives them on the serving node, through the socket that its api has
+//! for other nodes. A connection begins with [`PREFACE`] and the number of a [`Port`]. The serving node answers with
+//! the preface when it accepts requests for that port. No request is sent before this answer, so if it is missing, no
+//! request was carried out. After it, the connection uses HTTP/1.1, and each request carries the address of its client.
 //!
 //! Deliberately absent: any check of the request's content, except for whether it may be sent twice ([`retry`]).
 

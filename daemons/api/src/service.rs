@@ -1,8 +1,8 @@
 //! Creates the components of the daemon, and defines the order of start, drain and stop.
 //!
-//! Start: descriptors → link socket, links, ids, cluster stream → (activated) alerts → cluster answers → webhook cursors → manager port → ready →
-//! (admitted) business port, webhooks. Stop: new requests are refused → listeners accept no more connections → requests in flight end → webhooks stop
-//! at their cursors → links.
+//! Start: descriptors → link socket, links, ids, cluster stream → (activated) alerts → cluster answers → webhook
+//! cursors → manager port → ready → (admitted) business port, webhooks. Stop: new requests are refused → listeners
+//! accept no more connections → requests in flight end → webhooks stop at their cursors → links.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -91,8 +91,12 @@ pub async fn run(context: Context, metrics: ApiMetrics) -> Result<(), Failure> {
         components.alerts.clone(),
         components.imports.clone(),
     );
-    let link_task =
-        serve_links(&context, (components.link_server.clone(), &components.proxy_server), components.internal_api.clone(), admin_services);
+    let link_task = serve_links(
+        &context,
+        (components.link_server.clone(), &components.proxy_server),
+        components.internal_api.clone(),
+        admin_services,
+    );
     let mut running = RunningTasks::default();
     // Start the hook before the cluster is available, because messages wait for it, and it does not need the cluster.
     if let Some(hook_worker) = components.hook_worker.lock().take() {
@@ -180,16 +184,32 @@ impl Components {
         let (hooks, hook_worker) =
             hooks::open(&context.config().hooks.before_send, reply_link.clone(), &metrics).or_exit(Exit::BadConfig)?;
         let (pulls, pull_worker) =
-            pull::open(&context.config().datasource, reply_link, metrics.datasource_last_response.clone()).or_exit(Exit::BadConfig)?;
-        let inbound =
-            ItemDispatcher { pending_sends: pending_sends.clone(), pending_events: pending_events.clone(), notices, hooks, pulls };
+            pull::open(&context.config().datasource, reply_link, metrics.datasource_last_response.clone())
+                .or_exit(Exit::BadConfig)?;
+        let inbound = ItemDispatcher {
+            pending_sends: pending_sends.clone(),
+            pending_events: pending_events.clone(),
+            notices,
+            hooks,
+            pulls,
+        };
         let inbound = LinkServer::new(context.instance(), context.incarnation(), Arc::new(inbound));
         report_in_flight(context, links.clone(), inbound.clone(), request_limits.clone(), &metrics);
-        let (owners, ids) =
-            (Owners::new(table.clone(), metrics.owner_retries.clone()), open_ids(context, &cluster, &tasks, &background_stop));
-        let (instance, registry, failures) = (context.instance(), context.metrics().clone(), metrics.gather_failures.clone());
-        let monitor = Arc::new(LiveMonitor { data: cluster.clone(), owners: owners.clone(), local_name: instance, registry, failures });
-        let node: Arc<dyn Node> = Arc::new(LiveNode { data: cluster.clone(), owners, ids, links, pending_sends, pending_events });
+        let (owners, ids) = (
+            Owners::new(table.clone(), metrics.owner_retries.clone()),
+            open_ids(context, &cluster, &tasks, &background_stop),
+        );
+        let (instance, registry, failures) =
+            (context.instance(), context.metrics().clone(), metrics.gather_failures.clone());
+        let monitor = Arc::new(LiveMonitor {
+            data: cluster.clone(),
+            owners: owners.clone(),
+            local_name: instance,
+            registry,
+            failures,
+        });
+        let node: Arc<dyn Node> =
+            Arc::new(LiveNode { data: cluster.clone(), owners, ids, links, pending_sends, pending_events });
         let api = Api::from(Shared {
             reader_pulls: pull_worker.as_ref().map(|pull_worker| pull_worker.for_readers(Arc::clone(&node))),
             node,
@@ -212,8 +232,10 @@ impl Components {
         let business_router = routes::business_router(api.clone());
         let threads = context.config().clients_addr().map(|_| ThreadPool::for_clients()).transpose()?;
         let client_router = threads.map(|threads| routes::clients::router(&api, threads));
-        let (internal_api, imports) = (InternalApi::new(business_router.clone()), open_imports(context, &api, &cluster));
-        let (proxy_server, alerts) = (ProxyServer::new(gate.clone()), Alerts::new(&config, &context.config().data_path()));
+        let (internal_api, imports) =
+            (InternalApi::new(business_router.clone()), open_imports(context, &api, &cluster));
+        let (proxy_server, alerts) =
+            (ProxyServer::new(gate.clone()), Alerts::new(&config, &context.config().data_path()));
         Ok(Self {
             config,
             metrics,
@@ -240,7 +262,13 @@ impl Components {
 }
 
 /// Tells the supervisor on request how much work is unfinished, so that it can wait for it.
-fn report_in_flight(context: &Context, links: LinkSet, link_server: LinkServer, request_limits: RequestLimits, metrics: &ApiMetrics) {
+fn report_in_flight(
+    context: &Context,
+    links: LinkSet,
+    link_server: LinkServer,
+    request_limits: RequestLimits,
+    metrics: &ApiMetrics,
+) {
     let pending = metrics.webhook_pending.clone();
     context.set_in_flight_source(move || InFlight {
         unsettled: links.unsettled() + link_server.unsettled() + u64::try_from(request_limits.in_flight()).unwrap_or(0),
@@ -250,7 +278,12 @@ fn report_in_flight(context: &Context, links: LinkSet, link_server: LinkServer, 
 }
 
 /// Message ids of the api, whose lease is renewed until the links end.
-fn open_ids(context: &Context, cluster: &ClusterDataClient, tasks: &TaskTracker, background_stop: &CancellationToken) -> IdAllocator {
+fn open_ids(
+    context: &Context,
+    cluster: &ClusterDataClient,
+    tasks: &TaskTracker,
+    background_stop: &CancellationToken,
+) -> IdAllocator {
     let ids = IdAllocator::new(context.incarnation(), IdSource::Api);
     let supply = ids.clone();
     let cluster = cluster.clone();
@@ -288,7 +321,12 @@ fn open_imports(context: &Context, api: &Api, cluster: &ClusterDataClient) -> Im
 }
 
 /// Links to the channel workers.
-fn open_links(context: &Context, hook_responder: &HookResponder, tasks: &TaskTracker, background_stop: &CancellationToken) -> LinkSet {
+fn open_links(
+    context: &Context,
+    hook_responder: &HookResponder,
+    tasks: &TaskTracker,
+    background_stop: &CancellationToken,
+) -> LinkSet {
     let mut links = LinkSetConfig::new(Daemon::Worker(Pool::Channel), context.instance(), context.incarnation());
     (links.ring_items_max, links.ring_bytes_max) = (LINK_RING_ITEMS, LINK_RING_BYTES);
     links.window = Window::new(context.config().links.batches, context.config().links.batch_items);
@@ -320,8 +358,10 @@ fn serve_links(
     tokio::spawn(async move {
         let admin_services = admin_services.into_service(access_service.0.audit_log.clone());
         let routes = Routes::new(internal_api.into_service()).add_service(admin_services);
-        let routes =
-            routes.add_service(access_service.into_service()).add_service(alerts.into_service()).add_service(import_service.into_service());
+        let routes = routes
+            .add_service(access_service.into_service())
+            .add_service(alerts.into_service())
+            .add_service(import_service.into_service());
         let routes = routes.add_service(files.into_service());
         if let Err(err) = context.serve_link_with(routes, socket_handlers, std::future::pending()).await {
             tracing::error!(%err, "link socket failed");
@@ -359,8 +399,10 @@ async fn start(context: &Context, components: &Components, running: &mut Running
     let background_stop = components.background_stop.clone();
     let erasures_task = Box::pin(erasures_task.run(components.api.erasure_context()));
     components.tasks.spawn(async move { background_stop.run_until_cancelled(threads.run(erasures_task)).await });
-    let (idle_streams_task, background_stop) =
-        (end_idle_streams(Arc::clone(&components.api.node), context.config().channel.stream_timeout), components.background_stop.clone());
+    let (idle_streams_task, background_stop) = (
+        end_idle_streams(Arc::clone(&components.api.node), context.config().channel.stream_timeout),
+        components.background_stop.clone(),
+    );
     components.tasks.spawn(async move { background_stop.run_until_cancelled(idle_streams_task).await });
     let webhook = &components.config.webhook;
     let endpoints = webhook.endpoints.iter().map(|endpoint| Endpoint::open(endpoint, &components.metrics));
@@ -404,8 +446,10 @@ async fn start(context: &Context, components: &Components, running: &mut Running
         let Shared { history, monitor, table, .. } = Shared::clone(&components.api);
         let (folder, control) = (context.config().data_path().join("api"), Control::new(context.runtime_dir()));
         let data_folders = components.config.monitoring.data_dirs.clone();
-        let (recorder, background_stop) =
-            (Recorder { history, folder, monitor, table, control, disk_folders: data_folders }, components.background_stop.clone());
+        let (recorder, background_stop) = (
+            Recorder { history, folder, monitor, table, control, disk_folders: data_folders },
+            components.background_stop.clone(),
+        );
         components.tasks.spawn(async move { background_stop.run_until_cancelled(recorder.run()).await });
     }
     context.component(MANAGER).set_serving();
@@ -440,8 +484,16 @@ async fn prepare_webhooks(
     let names: Vec<&str> = endpoints.iter().map(|endpoint| endpoint.name()).collect();
     let shared = webhook::WebhookContext {
         cluster: components.cluster.clone(),
-        owners: context.config().cluster.is_multi_node().then(|| Owners::new(context.table(), components.metrics.owner_retries.clone())),
-        followers: Consumers::new(Arc::new(components.cluster.clone()), &running.webhooks_tasks, &running.webhooks_stop),
+        owners: context
+            .config()
+            .cluster
+            .is_multi_node()
+            .then(|| Owners::new(context.table(), components.metrics.owner_retries.clone())),
+        followers: Consumers::new(
+            Arc::new(components.cluster.clone()),
+            &running.webhooks_tasks,
+            &running.webhooks_stop,
+        ),
         config: components.config.webhook.clone(),
         metrics: components.metrics.clone(),
         gauges: Arc::new(EndpointMetrics::new(context.metrics(), &names)),
@@ -474,11 +526,13 @@ async fn serve(context: &Context, components: &Components, running: &mut Running
             listener = &mut demo_port, if running.demo.is_none() => {
                 let Some(config) = &components.config.demo else { continue };
                 let data_dir = context.config().data_path();
-                let demo = running.demo.insert(Demo::new(components.api.clone(), config.clone(), &data_dir, context.runtime_dir()));
+                let demo = running.demo.insert(Demo::new(components.api.clone(), config.clone(), &data_dir,
+                    context.runtime_dir()));
                 demo.start();
                 let router = demo.clone().router();
                 components.proxy_server.set_router(proxy::Port::Demo, router.clone());
-                running.ports.push(RunningPort::serve(listen::Timeouts::default(), &listener, None, router, components.metrics.connections.clone())?);
+                running.ports.push(RunningPort::serve(listen::Timeouts::default(), &listener, None, router,
+                    components.metrics.connections.clone())?);
             }
             _ = admit.requested() => {
                 components.gate.open();
@@ -486,11 +540,15 @@ async fn serve(context: &Context, components: &Components, running: &mut Running
                     let webhooks = webhooks.start(&running.webhooks_tasks, &running.webhooks_stop);
                     components.api.webhooks.init(webhooks, Arc::new(components.cluster.clone()));
                 }
-                let business_ports = [proxy::Port::Http, proxy::Port::Https].map(|port| (port, &components.business_router));
-                for (port, router) in business_ports.into_iter().chain(components.client_router.iter().map(|client_router| (proxy::Port::Clients, client_router))) {
-                    if let Some((_, listener, tls_config)) = components.public_listeners.iter().find(|(name, ..)| *name == port) {
+                let business_ports =
+                    [proxy::Port::Http, proxy::Port::Https].map(|port| (port, &components.business_router));
+                for (port, router) in business_ports.into_iter()
+                    .chain(components.client_router.iter().map(|client_router| (proxy::Port::Clients, client_router))) {
+                    if let Some((_, listener, tls_config)) = components.public_listeners.iter()
+                        .find(|(name, ..)| *name == port) {
                         let connections = components.metrics.connections.clone();
-                        running.ports.push(RunningPort::serve(port.timeouts(context.config()), listener, tls_config.as_ref(), router.clone(), connections)?);
+                        running.ports.push(RunningPort::serve(port.timeouts(context.config()), listener,
+                            tls_config.as_ref(), router.clone(), connections)?);
                     }
                     components.proxy_server.set_router(port, router.clone());
                 }

@@ -1,7 +1,8 @@
 //! Online backups: a snapshot of the state database and other files of the node, streamed to the caller as one archive.
 //!
-//! [`Backups`] makes one backup at a time, on a thread of low priority. [`files`] lists the files, [`part_writer`] limits the speed, and [`last_backup`] remembers
-//! the last backup. The crate `wk-backup` defines the format. [`crate::node::restore`] handles the first start after a restore.
+//! [`Backups`] makes one backup at a time, on a thread of low priority. [`files`] lists the files, [`part_writer`]
+//! limits the speed, and [`last_backup`] remembers the last backup. The crate `wk-backup` defines the format.
+//! [`crate::node::restore`] handles the first start after a restore.
 
 mod files;
 mod last_backup;
@@ -92,7 +93,8 @@ pub fn remove_temp_files(folder: &Path) {
     let folder = folder.join(TEMP_FOLDER);
     match fs::remove_dir_all(&folder) {
         Err(err) if err.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%err, folder = %folder.display(), "temporary files of a backup were not removed and use disk space");
+            tracing::warn!(%err, folder = %folder.display(),
+                "temporary files of a backup were not removed and use disk space");
         }
         _ => {}
     }
@@ -126,8 +128,8 @@ impl Backups {
         &self.last_backup
     }
 
-    /// Begins a backup. It ends with its last part, with an error, or when the caller is gone. The returned oneshot receiver completes when all
-    /// temporary files are removed.
+    /// Begins a backup. It ends with its last part, with an error, or when the caller is gone. The returned oneshot
+    /// receiver completes when all temporary files are removed.
     ///
     /// # Errors
     /// Another backup is in progress, or the caller's full backup belongs to another cluster.
@@ -137,11 +139,14 @@ impl Backups {
         request: pb::BackupRequest,
         stop: CancellationToken,
     ) -> Result<(mpsc::Receiver<PartResult>, oneshot::Receiver<()>), Status> {
-        let permit =
-            Arc::clone(&self.semaphore).try_acquire_owned().map_err(|_| Status::resource_exhausted("another backup is under way"))?;
+        let permit = Arc::clone(&self.semaphore)
+            .try_acquire_owned()
+            .map_err(|_| Status::resource_exhausted("another backup is under way"))?;
         let cluster = &*dispatcher.shards.layout().cluster_id;
         if !request.have_cluster.is_empty() && request.have_cluster != cluster {
-            return Err(Status::failed_precondition("the full backup is of another cluster: make a full backup of this cluster"));
+            return Err(Status::failed_precondition(
+                "the full backup is of another cluster: make a full backup of this cluster",
+            ));
         }
         let manifest = Manifest {
             format: FORMAT_VERSION,
@@ -166,7 +171,8 @@ impl Backups {
         };
         let (parts_tx, parts_rx) = mpsc::channel(QUEUED_PARTS_MAX);
         let (done_tx, done_rx) = oneshot::channel::<()>();
-        let thread = ReadPool::start(1, Priority::Low).map_err(|err| Status::unavailable(format!("start a thread: {err}")))?;
+        let thread =
+            ReadPool::start(1, Priority::Low).map_err(|err| Status::unavailable(format!("start a thread: {err}")))?;
         // The job holds the last handle of its thread, so the thread ends with it.
         let keep_alive = thread.clone();
         let run = move || {
@@ -217,12 +223,17 @@ impl BackupJob {
         self.db.checkpoint(&checkpoint).map_err(BackupError::Checkpoint)?;
         manifest.id_time_max_ms = self.ids.ceiling_ms();
         let base_names: BTreeSet<&str> = self.request.have.iter().map(String::as_str).collect();
-        let (in_base, tables) =
-            files::list_db_files(&checkpoint)?.into_iter().partition::<Vec<_>, _>(|source| base_names.contains(source.file.name.as_str()));
+        let (in_base, tables) = files::list_db_files(&checkpoint)?
+            .into_iter()
+            .partition::<Vec<_>, _>(|source| base_names.contains(source.file.name.as_str()));
         // Small files come first, so that a read error is reported early.
-        let sources: Vec<_> = self.extra_files.list(!self.request.no_plugins)?.into_iter().chain(audit_files).chain(tables).collect();
+        let sources: Vec<_> =
+            self.extra_files.list(!self.request.no_plugins)?.into_iter().chain(audit_files).chain(tables).collect();
         manifest.files = sources.iter().map(|source| source.file.clone()).collect();
-        let base = BaseBackup { created_at_ms: self.request.since_ms, files: in_base.into_iter().map(|source| source.file).collect() };
+        let base = BaseBackup {
+            created_at_ms: self.request.since_ms,
+            files: in_base.into_iter().map(|source| source.file).collect(),
+        };
         manifest.base = Some(base).filter(|base| base.created_at_ms > 0);
         let total_bytes = total_size(&manifest).map_err(file_error("list", &self.folder))?;
         let part_writer = PartWriter::new(sink, total_bytes, self.request.bytes_per_s, &self.disk_guard);

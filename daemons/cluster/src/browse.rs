@@ -1,7 +1,8 @@
 //! Searches and lists that read many rows, for operators and backends. They never delay messages.
 //!
-//! [`find()`] finds single messages of one channel, [`edited()`] lists edited messages, and [`search()`] filters the messages of all channels.
-//! [`list_channels()`] and [`list_rows()`] list the rows of a bucket, and [`AgeCache`] lists the newest rows of all buckets.
+//! [`find()`] finds single messages of one channel, [`edited()`] lists edited messages, and [`search()`] filters the
+//! messages of all channels. [`list_channels()`] and [`list_rows()`] list the rows of a bucket, and [`AgeCache`] lists
+//! the newest rows of all buckets.
 
 mod age_cache;
 mod by_activity;

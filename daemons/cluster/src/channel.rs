@@ -1,7 +1,8 @@
 //! Channel groups: the message log.
 //!
-//! [`ChannelMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`] defines the format of commands in
-//! the raft log, and [`rows`] defines the format of the database rows. Nothing here uses sockets or clocks.
+//! [`ChannelMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`]
+//! defines the format of commands in the raft log, and [`rows`] defines the format of the database rows. Nothing here
+//! uses sockets or clocks.
 
 pub mod cache;
 pub mod changes;

@@ -88,8 +88,8 @@ impl PeerConfig {
         }
     }
 
-    /// Returns the addresses at which clients reach this node, as `/route` reports them. They are looked up on every call, because the IP address of
-    /// the machine may change.
+    /// Returns the addresses at which clients reach this node, as `/route` reports them. They are looked up on every
+    /// call, because the IP address of the machine may change.
     #[must_use]
     pub fn client_addrs(&self) -> Addresses {
         let Some(config_file) = &self.config_file else { return Addresses::default() };
@@ -131,10 +131,10 @@ impl Config {
             ..RaftOptions::default()
         };
         let memory_quarter = crate::memory::usable_bytes().map(|bytes| bytes / 4);
-        let cache_bytes = file
-            .storage
-            .cache
-            .map_or_else(|| memory_quarter.map_or(CACHE_BYTES_FALLBACK, |bytes| bytes.min(CACHE_BYTES_MAX)), |size| size.0);
+        let cache_bytes = file.storage.cache.map_or_else(
+            || memory_quarter.map_or(CACHE_BYTES_FALLBACK, |bytes| bytes.min(CACHE_BYTES_MAX)),
+            |size| size.0,
+        );
         Self {
             node: NodeId(file.cluster.node_id),
             folder: file.data_path().join("cluster"),
@@ -145,7 +145,9 @@ impl Config {
             disk_reserve_bytes: file.storage.disk_reserve.0,
             accepted_loss: file.storage.accept_log_loss.trim().to_owned(),
             cache_bytes: usize::try_from(cache_bytes).unwrap_or(usize::MAX),
-            write_buffer_bytes: usize::try_from(memory_quarter.unwrap_or(u64::MAX)).unwrap_or(usize::MAX).min(WRITE_BUFFERS_BYTES),
+            write_buffer_bytes: usize::try_from(memory_quarter.unwrap_or(u64::MAX))
+                .unwrap_or(usize::MAX)
+                .min(WRITE_BUFFERS_BYTES),
             channel_cache_rows: usize::try_from(file.channel_runtime.cache).unwrap_or(usize::MAX),
             retention: RetentionSettings::from_config(&file.retention),
             raft,
@@ -171,7 +173,10 @@ impl Config {
         if self.raft.election_timeout_min <= self.raft.heartbeat_interval
             || self.raft.election_timeout_max <= self.raft.election_timeout_min
         {
-            problems.push(ConfigError { key: "raft.electionMin", problem: "must lie between raft.heartbeat and raft.electionMax".into() });
+            problems.push(ConfigError {
+                key: "raft.electionMin",
+                problem: "must lie between raft.heartbeat and raft.electionMax".into(),
+            });
         }
         if problems.is_empty() { Ok(()) } else { Err(problems) }
     }

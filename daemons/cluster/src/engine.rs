@@ -1,5 +1,5 @@
-//! Opens, runs and closes all services of one node. The engine does not depend on local sockets or on the supervisor, so tests can run it in their
-//! own process.
+//! Opens, runs and closes all services of one node. The engine does not depend on local sockets or on the supervisor,
+//! so tests can run it in their own process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -30,8 +30,8 @@ use crate::metrics::Metrics;
 use crate::node::reconciler::LocalNode;
 use crate::node::shards::{GroupContext, OpenGroupError, open_group};
 use crate::node::{
-    ClusterState, DataLock, Failover, Identity, Layout, Members, NODE_GROUP, NodeStateMachine, Reconciler, Shards, channel_group,
-    empty_folder, reconciler, restore,
+    ClusterState, DataLock, Failover, Identity, Layout, Members, NODE_GROUP, NodeStateMachine, Reconciler, Shards,
+    channel_group, empty_folder, reconciler, restore,
 };
 use crate::peer::join::{self, JoinError};
 use crate::peer::{LinkSettings, Links};
@@ -45,8 +45,8 @@ pub use error::OpenError;
 
 mod error;
 
-/// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for message ids needs only the
-/// store.
+/// Steps of a start. The store opens first, then the node group, then slot and channel groups together. The service for
+/// message ids needs only the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stage {
     /// The start waits for other nodes of the cluster, for this reason. May be reported several times.
@@ -131,7 +131,8 @@ impl Engine {
     pub async fn open(config: &Config, metrics: &Metrics, on_stage: impl Fn(Stage)) -> Result<Self, OpenError> {
         let on_waiting = |reason: String| on_stage(Stage::Waiting(reason));
         let (opened, links) = open_storage_and_links(config, &on_stage).await?;
-        let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default()).map_err(OpenError::SpawnThreads)?;
+        let writer = LogWriter::start(Arc::new(opened.log.clone()), WriterOptions::default())
+            .map_err(OpenError::SpawnThreads)?;
         on_stage(Stage::Store);
 
         let groups = start_consensus(config, &opened, &writer, links.as_ref())?;
@@ -153,11 +154,16 @@ impl Engine {
             let layout = agree_on_layout(config, &parts, &node_group, &opened.identity).await?;
             on_stage(Stage::NodeRaft);
             let is_multi_node = opened.identity.joined || cluster_state.members().serving_node().is_some();
-            let channel_groups = if is_multi_node { (0..layout.shard_count).map(channel_group).collect() } else { opened.groups.clone() };
+            let channel_groups = if is_multi_node {
+                (0..layout.shard_count).map(channel_group).collect()
+            } else {
+                opened.groups.clone()
+            };
             let shards = Shards::new(parts, layout);
             // Slot and channel groups are independent, so they open concurrently and share their log syncs.
             let slots = async { shards.open_slot_groups().await.map(|()| on_stage(Stage::SlotRaft)) };
-            let channels = async { shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(Stage::ChannelRaft)) };
+            let channels =
+                async { shards.open_channel_groups(&channel_groups).await.map(|()| on_stage(Stage::ChannelRaft)) };
             tokio::try_join!(slots, channels)?;
             shards.refresh_content_epoch().map_err(OpenError::Read)?;
             Ok::<_, OpenError>((shards, node_group))
@@ -187,13 +193,31 @@ impl Engine {
         let nodes = NodesService::start(nodes, links, &config.peers, &tasks, &stop);
         let clock_suspect_gauge = metrics.retention.clock_suspect.clone();
         tasks.spawn(
-            Sweeper::new(dispatch.remover.clone(), config.retention.clone(), nodes.reconciler().cloned(), clock_suspect_gauge)
-                .run(stop.clone()),
+            Sweeper::new(
+                dispatch.remover.clone(),
+                config.retention.clone(),
+                nodes.reconciler().cloned(),
+                clock_suspect_gauge,
+            )
+            .run(stop.clone()),
         );
         let failover = start_failover(&nodes, &dispatch.ids, &tasks, &stop);
-        tasks.spawn(maintenance::raise_features(node_group, cluster_state, opened.db.clone(), config.feature_raise_delay, stop.clone()));
-        tasks.spawn(maintenance::flush_loop(groups.clone(), opened.db.clone(), config.flush_interval, metrics.clone(), stop.clone()));
-        tracing::info!(node = %config.node, cluster = opened.identity.cluster_id, slot_groups = config.slot_groups, groups = opened.groups.len(), "node is open");
+        tasks.spawn(maintenance::raise_features(
+            node_group,
+            cluster_state,
+            opened.db.clone(),
+            config.feature_raise_delay,
+            stop.clone(),
+        ));
+        tasks.spawn(maintenance::flush_loop(
+            groups.clone(),
+            opened.db.clone(),
+            config.flush_interval,
+            metrics.clone(),
+            stop.clone(),
+        ));
+        tracing::info!(node = %config.node, cluster = opened.identity.cluster_id, slot_groups = config.slot_groups,
+            groups = opened.groups.len(), "node is open");
         Ok(Self {
             dispatch,
             backups: Arc::new(Backups::new(config, metrics.last_backup_time.clone())),
@@ -243,15 +267,23 @@ impl Engine {
     /// gRPC services for the other daemons of this node.
     pub fn routes(&self) -> Routes {
         let data = DataService::new(Arc::clone(&self.dispatch), self.streams.clone(), self.streams_stop.clone());
-        let data = DataServer::new(data).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let data = DataServer::new(data)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let stream_tasks = (self.streams.clone(), self.streams_stop.clone());
-        let admin = AdminService::new(Arc::clone(&self.dispatch), Arc::clone(&self.backups), self.reconciler().cloned(), stream_tasks);
+        let admin = AdminService::new(
+            Arc::clone(&self.dispatch),
+            Arc::clone(&self.backups),
+            self.reconciler().cloned(),
+            stream_tasks,
+        );
         Routes::new(data)
             .add_service(NodesServer::new(self.nodes.clone()))
             .add_service(AdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Stops reading from streams. Requests that were already read are still answered. Returns when no stream is read any more.
+    /// Stops reading from streams. Requests that were already read are still answered. Returns when no stream is read
+    /// any more.
     pub async fn stop_streams(&self) {
         self.streams_stop.cancel();
         self.nodes.end_streams();
@@ -259,8 +291,8 @@ impl Engine {
         self.streams.wait().await;
     }
 
-    /// Closes in order: streams, queued appends, groups, log, flush. Everything acknowledged is in files afterwards, so the next start replays
-    /// nothing.
+    /// Closes in order: streams, queued appends, groups, log, flush. Everything acknowledged is in files afterwards, so
+    /// the next start replays nothing.
     ///
     /// # Errors
     /// The last flush failed. The log still has all data.
@@ -284,7 +316,12 @@ impl Engine {
 }
 
 /// Starts the failover task, which chooses a new serving node when the current one fails. `None`: this node is alone.
-fn start_failover(nodes: &NodesService, ids: &IdService, tasks: &TaskTracker, stop: &CancellationToken) -> Option<Failover> {
+fn start_failover(
+    nodes: &NodesService,
+    ids: &IdService,
+    tasks: &TaskTracker,
+    stop: &CancellationToken,
+) -> Option<Failover> {
     let failover = Failover::new(nodes.reconciler()?.clone(), ids.clone());
     tasks.spawn(failover.clone().run(stop.clone()));
     tasks.spawn(failover.clone().prefetch_newest_id(stop.clone()));
@@ -292,32 +329,43 @@ fn start_failover(nodes: &NodesService, ids: &IdService, tasks: &TaskTracker, st
 }
 
 /// Starts consensus and lets other nodes reach it.
-fn start_consensus(config: &Config, opened: &OpenedStorage, writer: &LogWriter, links: Option<&Links>) -> Result<Groups, OpenError> {
+fn start_consensus(
+    config: &Config,
+    opened: &OpenedStorage,
+    writer: &LogWriter,
+    links: Option<&Links>,
+) -> Result<Groups, OpenError> {
     let raft = RaftOptions { accept_log_loss: opened.loss_accepted, log_lost: opened.log_lost, ..config.raft.clone() };
     let network = links.map_or_else(|| Arc::new(NoNetwork) as Arc<dyn Network>, Links::network);
-    let groups = Groups::new(config.node, Arc::new(opened.log.clone()), writer.clone(), network, &raft).map_err(OpenError::Raft)?;
+    let groups = Groups::new(config.node, Arc::new(opened.log.clone()), writer.clone(), network, &raft)
+        .map_err(OpenError::Raft)?;
     if let Some(links) = links {
         links.set_groups(groups.clone());
     }
     Ok(groups)
 }
 
-/// Converts the error for a raft log that ends before the applied index of the state, which means that acknowledged data are missing. Like the other
-/// loss errors, the new error names the folder and tells the operator what to do.
+/// Converts the error for a raft log that ends before the applied index of the state, which means that acknowledged
+/// data are missing. Like the other loss errors, the new error names the folder and tells the operator what to do.
 fn explain_loss(error: OpenError, raft_folder: &Path) -> OpenError {
     match error {
-        OpenError::Groups(OpenGroupError::Open { source: source @ wk_raft::OpenError::LogBehindState { .. }, .. }) => {
-            OpenError::Store(RaftDb::missing_log_error(raft_folder, source.to_string()))
-        }
+        OpenError::Groups(OpenGroupError::Open {
+            source: source @ wk_raft::OpenError::LogBehindState { .. }, ..
+        }) => OpenError::Store(RaftDb::missing_log_error(raft_folder, source.to_string())),
         other => other,
     }
 }
 
 /// Opens the databases of this node. Unless the node is alone, also connects to the other nodes.
-async fn open_storage_and_links(config: &Config, on_stage: &impl Fn(Stage)) -> Result<(OpenedStorage, Option<Links>), OpenError> {
+async fn open_storage_and_links(
+    config: &Config,
+    on_stage: &impl Fn(Stage),
+) -> Result<(OpenedStorage, Option<Links>), OpenError> {
     let (links, cluster_id) = find_cluster(config, on_stage).await?;
     let settings = config.clone();
-    let opened = spawn_blocking(move || open_databases(&settings, cluster_id.as_deref())).await.map_err(OpenError::BlockingTask)??;
+    let opened = spawn_blocking(move || open_databases(&settings, cluster_id.as_deref()))
+        .await
+        .map_err(OpenError::BlockingTask)??;
     let members = Members::load(&opened.db).map_err(OpenError::Read)?;
     if members.is_removed(config.node) {
         return Err(OpenError::NodeRemoved { node: config.node });
@@ -345,7 +393,8 @@ async fn open_storage_and_links(config: &Config, on_stage: &impl Fn(Stage)) -> R
     Ok((opened, Some(links)))
 }
 
-/// Asks the nodes in `cluster.seed` for their cluster id. A node that is about to serve alone refuses to start if a seed belongs to another cluster.
+/// Asks the nodes in `cluster.seed` for their cluster id. A node that is about to serve alone refuses to start if a
+/// seed belongs to another cluster.
 async fn check_seed_clusters(config: &Config, links: &Links, local_cluster: &str) -> Result<(), OpenError> {
     let seeds = config.peers.seeds.iter().filter(|seed| seed.id != config.node.0).map(|seed| seed.addr.to_string());
     let queries = seeds.map(async |seed| (links.cluster_id_at(&seed).await, seed));
@@ -355,7 +404,9 @@ async fn check_seed_clusters(config: &Config, links: &Links, local_cluster: &str
                 return Err(OpenError::ForeignSeed { seed, folder: config.backup_files.data_dir.clone() });
             }
             Ok(_) => {}
-            Err(err) => tracing::warn!(seed, %err, "no cluster is found at cluster.seed: this node serves the data that it has"),
+            Err(err) => {
+                tracing::warn!(seed, %err, "no cluster is found at cluster.seed: this node serves the data that it has")
+            }
         }
     }
     Ok(())
@@ -375,14 +426,18 @@ fn open_links(config: &Config, cluster: &str, on_stage: &impl Fn(Stage)) -> Resu
         server_addr: peers.server_addr.clone(),
         address_file: Some(config.folder.join("places")),
     };
-    let links = Links::open(link_settings, cluster).map_err(|source| OpenError::PeerPort { address: peers.listen.0, source })?;
+    let links = Links::open(link_settings, cluster)
+        .map_err(|source| OpenError::PeerPort { address: peers.listen.0, source })?;
     on_stage(Stage::PeerPort);
     Ok(links)
 }
 
-/// If the data folder is empty and other nodes are configured, joins their cluster. Returns the connections to the other nodes, and the id of the
-/// joined cluster, if any.
-async fn find_cluster(config: &Config, on_stage: &impl Fn(Stage)) -> Result<(Option<Links>, Option<String>), OpenError> {
+/// If the data folder is empty and other nodes are configured, joins their cluster. Returns the connections to the
+/// other nodes, and the id of the joined cluster, if any.
+async fn find_cluster(
+    config: &Config,
+    on_stage: &impl Fn(Stage),
+) -> Result<(Option<Links>, Option<String>), OpenError> {
     let is_empty = empty_folder::is_fresh(config);
     if is_empty {
         empty_folder::check_no_other_data(&config.backup_files)?;
@@ -396,7 +451,8 @@ async fn find_cluster(config: &Config, on_stage: &impl Fn(Stage)) -> Result<(Opt
     Ok((Some(links), cluster))
 }
 
-/// Takes the lock, reads the identity and opens both databases in parallel. `cluster_id`: id of the cluster that this node has just joined. Blocking.
+/// Takes the lock, reads the identity and opens both databases in parallel. `cluster_id`: id of the cluster that this
+/// node has just joined. Blocking.
 fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedStorage, OpenError> {
     let lock = DataLock::acquire(&config.folder)?;
     let data_folder = config.folder.join("data");
@@ -429,7 +485,8 @@ fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSto
         let db = DataDb::open(&data_folder, &options);
         (log.join(), db)
     });
-    let log = log.map_err(|_| OpenError::SpawnThreads(std::io::Error::other("a thread that opened a database panicked")))?;
+    let log =
+        log.map_err(|_| OpenError::SpawnThreads(std::io::Error::other("a thread that opened a database panicked")))?;
     let db = db.map_err(OpenError::Store)?;
     let log = match log {
         Err(error @ wk_store::OpenError::LogLoss { .. }) => {
@@ -441,8 +498,8 @@ fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSto
     };
     let log = log.map_err(OpenError::Store)?;
     if !identity.joined && wk_raft::is_abandoned(&log, NODE_GROUP).map_err(OpenError::Read)? {
-        // This node has discarded its replica of the node group, including the list of members. Without this step the node would believe that it is
-        // alone.
+        // This node has discarded its replica of the node group, including the list of members. Without this step the
+        // node would believe that it is alone.
         identity = Identity::create_joined(&config.folder, config.node, &identity.cluster_id)?;
     }
     let mut groups = log.groups().map_err(OpenError::Read)?;
@@ -453,19 +510,25 @@ fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSto
         groups.sort_unstable();
         groups.dedup();
         // The lost log also recorded which message ids were in use.
-        recovery::raise_ceiling(&log, 0, recovery::scan_newest_id(&db, Bucket::all()).map_err(OpenError::Read)?, unix_ms())
-            .map_err(OpenError::Read)?;
+        recovery::raise_ceiling(
+            &log,
+            0,
+            recovery::scan_newest_id(&db, Bucket::all()).map_err(OpenError::Read)?,
+            unix_ms(),
+        )
+        .map_err(OpenError::Read)?;
     }
     Ok(OpenedStorage { lock, identity, db, log, groups, loss_accepted, log_lost })
 }
 
-/// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. If there are no other voters,
-/// returns `error`.
+/// Accepts the loss of a part of the log if other nodes have the data, and returns the value for `accepted_loss`. If
+/// there are no other voters, returns `error`.
 fn accept_loss_if_replicated(db: &DataDb, node: NodeId, error: wk_store::OpenError) -> Result<String, OpenError> {
     let has_other_voters = Members::load(db).map_err(OpenError::Read)?.voters().into_iter().any(|voter| voter != node);
     match error {
         wk_store::OpenError::LogLoss { folder, what, accept_token } if has_other_voters => {
-            tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it from the others, and does not count as a copy until then");
+            tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it \
+                from the others, and does not count as a copy until then");
             Ok(accept_token)
         }
         error => Err(OpenError::Store(error)),
@@ -473,7 +536,12 @@ fn accept_loss_if_replicated(db: &DataDb, node: NodeId, error: wk_store::OpenErr
 }
 
 /// Opens the node group. A node that joins waits here for a snapshot of the group, without a time limit.
-async fn open_node_group(config: &Config, parts: &GroupContext, joined: bool, on_waiting: &impl Fn(String)) -> Result<Group, OpenError> {
+async fn open_node_group(
+    config: &Config,
+    parts: &GroupContext,
+    joined: bool,
+    on_waiting: &impl Fn(String),
+) -> Result<Group, OpenError> {
     let machine = Box::new(NodeStateMachine::new(parts.db.clone(), parts.cluster_state.clone()));
     if !joined && Members::load(&parts.db).map_err(OpenError::Read)?.serving_node().is_none() {
         return Ok(open_group(parts, NODE_GROUP, machine).await?);
@@ -482,27 +550,44 @@ async fn open_node_group(config: &Config, parts: &GroupContext, joined: bool, on
     // The leader adds a new node and sends it the state.
     while timeout(WAIT_REPORT_INTERVAL, parts.cluster_state.wait_for_member(config.node)).await.is_err() {
         on_waiting(
-            "waits for a copy of the data from the serving node: run `wkctl nodes` on that node to see why it is delayed".to_owned(),
+            "waits for a copy of the data from the serving node: run `wkctl nodes` on that node to see why it is \
+             delayed"
+                .to_owned(),
         );
     }
     Ok(group)
 }
 
 /// Reads the layout of the cluster, or proposes one for a new cluster, and checks that this node fits it.
-async fn agree_on_layout(config: &Config, parts: &GroupContext, group: &Group, identity: &Identity) -> Result<Layout, OpenError> {
+async fn agree_on_layout(
+    config: &Config,
+    parts: &GroupContext,
+    group: &Group,
+    identity: &Identity,
+) -> Result<Layout, OpenError> {
     if parts.cluster_state.layout().is_none() {
         let initial = Layout::new(&identity.cluster_id, config.slot_groups);
         group.propose(initial.bootstrap_command()).await.map_err(OpenError::Bootstrap)?;
     }
     let layout = parts.cluster_state.layout().ok_or(OpenError::Bootstrap(ProposeError::UnknownOutcome))?;
     if *layout.cluster_id != *identity.cluster_id {
-        return Err(OpenError::ClusterIdMismatch { in_identity: identity.cluster_id.clone(), in_database: layout.cluster_id.into() });
+        return Err(OpenError::ClusterIdMismatch {
+            in_identity: identity.cluster_id.clone(),
+            in_database: layout.cluster_id.into(),
+        });
     }
     if layout.features > crate::node::state_machine::FEATURE_VERSION {
-        return Err(OpenError::UnsupportedFeatures { found: layout.features, supported: crate::node::state_machine::FEATURE_VERSION });
+        return Err(OpenError::UnsupportedFeatures {
+            found: layout.features,
+            supported: crate::node::state_machine::FEATURE_VERSION,
+        });
     }
     if layout.shard_count != config.slot_groups {
-        return Err(OpenError::SlotGroupCount { configured: config.slot_groups, found: layout.shard_count, folder: config.folder.clone() });
+        return Err(OpenError::SlotGroupCount {
+            configured: config.slot_groups,
+            found: layout.shard_count,
+            folder: config.folder.clone(),
+        });
     }
     Ok(layout)
 }

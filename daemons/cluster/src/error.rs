@@ -67,7 +67,11 @@ impl Refusal {
 
     /// Encodes the refusal for a reply.
     pub fn to_proto(&self) -> pb::Error {
-        pb::Error { code: self.code.into(), detail: self.detail.clone().into_owned(), retry_after_ms: self.retry_after_ms }
+        pb::Error {
+            code: self.code.into(),
+            detail: self.detail.clone().into_owned(),
+            retry_after_ms: self.retry_after_ms,
+        }
     }
 
     /// Converts the refusal to the status of a unary call.

@@ -1,4 +1,5 @@
-//! Test switches for whole nodes: a slow disk, and shorter waits. They work only if the mode in the configuration is `test`.
+//! Test switches for whole nodes: a slow disk, and shorter waits. They work only if the mode in the configuration is
+//! `test`.
 
 use std::io;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use wk_store::{FaultInjector, IoPoint, NoFaults};
 pub const WRITE_DELAY_ENV: &str = "WK_FAULT_WRITE_DELAY_MS";
 /// Environment variable: replaces the time after which new features are enabled for data of an older release. Unit: ms.
 pub const FEATURE_RAISE_DELAY_ENV: &str = "WK_FAULT_RAISE_AFTER_MS";
-/// Environment variable: replaces the one hour during which new messages are safe from retention limits. The interval between retention runs changes
-/// in proportion. Unit: ms.
+/// Environment variable: replaces the one hour during which new messages are safe from retention limits. The interval
+/// between retention runs changes in proportion. Unit: ms.
 pub const RETENTION_HOUR_ENV: &str = "WK_FAULT_RETENTION_HOUR_MS";
 /// Longest delay of a write. With a longer one the node could not even start. Unit: ms.
 const DELAY_MS_MAX: u64 = 5_000;
@@ -25,12 +26,18 @@ pub fn write_delay(mode: Mode, env: &Env) -> Duration {
 
 /// The value of [`FEATURE_RAISE_DELAY_ENV`]. `None` outside of mode `test`.
 pub fn feature_raise_delay(mode: Mode, env: &Env) -> Option<Duration> {
-    env.get(FEATURE_RAISE_DELAY_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
+    env.get(FEATURE_RAISE_DELAY_ENV)
+        .filter(|_| mode == Mode::Test)
+        .and_then(|text| text.parse().ok())
+        .map(Duration::from_millis)
 }
 
 /// The value of [`RETENTION_HOUR_ENV`]. `None` outside of mode `test`.
 pub fn retention_hour(mode: Mode, env: &Env) -> Option<Duration> {
-    env.get(RETENTION_HOUR_ENV).filter(|_| mode == Mode::Test).and_then(|text| text.parse().ok()).map(Duration::from_millis)
+    env.get(RETENTION_HOUR_ENV)
+        .filter(|_| mode == Mode::Test)
+        .and_then(|text| text.parse().ok())
+        .map(Duration::from_millis)
 }
 
 /// Faults with which the databases are opened.
@@ -66,8 +73,14 @@ mod tests {
         assert_eq!(write_delay(Mode::Release, &env), Duration::ZERO);
         assert_eq!(write_delay(Mode::Test, &Env::from_pairs::<&str, &str>([])), Duration::ZERO);
         let env = Env::from_pairs([(FEATURE_RAISE_DELAY_ENV, "0")]);
-        assert_eq!((feature_raise_delay(Mode::Test, &env), feature_raise_delay(Mode::Release, &env)), (Some(Duration::ZERO), None));
+        assert_eq!(
+            (feature_raise_delay(Mode::Test, &env), feature_raise_delay(Mode::Release, &env)),
+            (Some(Duration::ZERO), None)
+        );
         let env = Env::from_pairs([(RETENTION_HOUR_ENV, "600")]);
-        assert_eq!((retention_hour(Mode::Test, &env), retention_hour(Mode::Release, &env)), (Some(Duration::from_millis(600)), None));
+        assert_eq!(
+            (retention_hour(Mode::Test, &env), retention_hour(Mode::Release, &env)),
+            (Some(Duration::from_millis(600)), None)
+        );
     }
 }

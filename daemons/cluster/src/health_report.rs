@@ -1,5 +1,5 @@
-//! Reports the state of the cluster in metrics, and the state of this node to `wkctl status` and `/readyz`. Problems of other nodes do not change the
-//! state of this one.
+//! Reports the state of the cluster in metrics, and the state of this node to `wkctl status` and `/readyz`. Problems of
+//! other nodes do not change the state of this one.
 
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -20,7 +20,8 @@ struct ComponentHealth {
     text: Option<String>,
 }
 
-/// Updates the reports until the process ends. A reported problem does not make the daemon unready, because its other functions still work.
+/// Updates the reports until the process ends. A reported problem does not make the daemon unready, because its other
+/// functions still work.
 pub(crate) async fn report_loop(
     context: Context,
     nodes: NodesService,
@@ -47,9 +48,11 @@ pub(crate) async fn report_loop(
     }
 }
 
-/// Whether messages can be stored. `disk_full`: reason why this node has no space. A full local disk is not a failure while another node serves.
+/// Whether messages can be stored. `disk_full`: reason why this node has no space. A full local disk is not a failure
+/// while another node serves.
 fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> ComponentHealth {
-    let remote_problem = Some(&reply.nothing_stored).filter(|reason| !reason.is_empty() && !reply.no_majority && reply.home != reply.node);
+    let remote_problem = Some(&reply.nothing_stored)
+        .filter(|reason| !reason.is_empty() && !reply.no_majority && reply.home != reply.node);
     match remote_problem {
         Some(reason) => ComponentHealth { is_healthy: false, text: Some(format!("nothing is stored: {reason}")) },
         None => ComponentHealth { is_healthy: disk_full.is_none() || reply.home != reply.node, text: disk_full },
@@ -60,8 +63,10 @@ fn disk_space_health(reply: &NodesReply, disk_full: Option<String>) -> Component
 fn majority_health(reply: &NodesReply) -> ComponentHealth {
     let no_majority_text = reply.no_majority.then(|| format!("nothing is stored: {}", reply.nothing_stored));
     let unserved_local = reply.nodes.iter().find(|node| node.id == reply.node && node.no_clients);
-    let text = no_majority_text
-        .or_else(|| unserved_local.map(|_| format!("this node takes no clients, because node {} does not deliver to them", reply.home)));
+    let text = no_majority_text.or_else(|| {
+        unserved_local
+            .map(|_| format!("this node takes no clients, because node {} does not deliver to them", reply.home))
+    });
     ComponentHealth { is_healthy: text.is_none(), text }
 }
 
@@ -74,7 +79,8 @@ mod tests {
     #[test]
     fn full_disk_is_unhealthy_only_on_serving_node() {
         let disk_full = || Some("the disk is full".to_owned());
-        let reply = |node, reason: &str| NodesReply { node, home: 1, nothing_stored: reason.into(), ..NodesReply::default() };
+        let reply =
+            |node, reason: &str| NodesReply { node, home: 1, nothing_stored: reason.into(), ..NodesReply::default() };
         assert_eq!(
             disk_space_health(&reply(1, "node 1 says: full"), disk_full()),
             ComponentHealth { is_healthy: false, text: disk_full() }
@@ -84,7 +90,10 @@ mod tests {
             ComponentHealth { is_healthy: true, text: disk_full() },
             "others store them"
         );
-        assert_eq!(disk_space_health(&reply(2, "node 1 says: full"), None).text.unwrap(), "nothing is stored: node 1 says: full");
+        assert_eq!(
+            disk_space_health(&reply(2, "node 1 says: full"), None).text.unwrap(),
+            "nothing is stored: node 1 says: full"
+        );
         assert_eq!(disk_space_health(&reply(1, ""), None), ComponentHealth { is_healthy: true, text: None });
     }
 
@@ -92,7 +101,14 @@ mod tests {
     fn unhealthy_only_without_majority_or_deliveries() {
         let reply = |no_majority, unserved_node| {
             let nodes = vec![NodeState { id: unserved_node, no_clients: true, ..NodeState::default() }];
-            NodesReply { node: 2, home: 1, no_majority, nothing_stored: "node 1 is away".into(), nodes, ..NodesReply::default() }
+            NodesReply {
+                node: 2,
+                home: 1,
+                no_majority,
+                nothing_stored: "node 1 is away".into(),
+                nodes,
+                ..NodesReply::default()
+            }
         };
         assert_eq!(majority_health(&reply(true, 0)).text.unwrap(), "nothing is stored: node 1 is away");
         assert!(majority_health(&reply(false, 2)).text.unwrap().contains("node 1 does not deliver"));

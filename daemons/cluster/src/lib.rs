@@ -2,22 +2,26 @@
 //!
 //! Parts:
 //! - requests: `rpc` (streams of requests), `append` (messages into the log), `ids` (message ids);
-//! - state: `channel` and `shard` (deterministic state machines, and reads of their rows), `browse` (searches and lists);
+//! - state: `channel` and `shard` (deterministic state machines, and reads of their rows), `browse` (searches and
+//!   lists);
 //! - upkeep: `retention` (removes messages over a limit, and frees their disk space), `backup`;
-//! - nodes: `node` (identity, node group, members, bucket table, opening of groups, first start after a restore), `peer` (other nodes);
-//! - process: `engine` (all parts together), `service` (start and stop), `table_host` (the node table under native systemd units).
+//! - nodes: `node` (identity, node group, members, bucket table, opening of groups, first start after a restore),
+//!   `peer` (other nodes);
+//! - process: `engine` (all parts together), `service` (start and stop), `table_host` (the node table under native
+//!   systemd units).
 //!
 //! The crate `wk-raft` implements consensus, and the crate `wk-store` wraps RocksDB.
 //!
 //! Invariants:
 //! - an acknowledged write is in the synced log of a quorum, and applied here;
-//! - applying an entry does not depend on a clock, on randomness, on the order of a hash map, or on how entries are batched;
+//! - applying an entry does not depend on a clock, on randomness, on the order of a hash map, or on how entries are
+//!   batched;
 //! - the channels of one request are independent of each other;
 //! - no task is started per message. Every queue has a bound, a defined behaviour at the bound, and a counter;
 //! - a failed write or sync ends the process.
 //!
-//! Absent on purpose: forwarding to other leaders, permission rules (channel workers have them), retries (only callers know whether a repetition is
-//! safe).
+//! Absent on purpose: forwarding to other leaders, permission rules (channel workers have them), retries (only callers
+//! know whether a repetition is safe).
 
 pub mod append;
 pub mod backup;

@@ -1,4 +1,5 @@
-//! Limits of the cluster daemon. Storage limits are in `wk_store::limits`, and consensus limits are in `wk_raft::RaftOptions`.
+//! Limits of the cluster daemon. Storage limits are in `wk_store::limits`, and consensus limits are in
+//! `wk_raft::RaftOptions`.
 
 use std::time::Duration;
 
@@ -18,36 +19,44 @@ pub const MESSAGE_SEQ_MAX: u64 = u32::MAX as u64;
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// Size at which an entry is closed although more messages wait. Unit: bytes. Source: `docs/cluster.md` §3.
 pub const ENTRY_BYTES_TARGET: usize = 512 << 10;
-/// Number of messages at which an entry is closed although more wait. It bounds the time of one apply. Source: `docs/cluster.md` §3.
+/// Number of messages at which an entry is closed although more wait. It bounds the time of one apply. Source:
+/// `docs/cluster.md` §3.
 pub const ENTRY_MESSAGES_TARGET: usize = 256;
-/// Maximum number of entries in flight for one channel group. While the first is synced, the next one collects messages.
+/// Maximum number of entries in flight for one channel group. While the first is synced, the next one collects
+/// messages.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
-/// Maximum number of messages that wait for one channel group. Further ones are refused with OVERLOADED. Source: `docs/cluster.md` §3.
+/// Maximum number of messages that wait for one channel group. Further ones are refused with OVERLOADED. Source:
+/// `docs/cluster.md` §3.
 pub const QUEUE_MESSAGES_MAX: usize = 4_096;
-/// Maximum size of the messages that wait for one channel group. Further ones are refused with OVERLOADED. Unit: bytes. Source: `docs/cluster.md` §3.
+/// Maximum size of the messages that wait for one channel group. Further ones are refused with OVERLOADED. Unit: bytes.
+/// Source: `docs/cluster.md` §3.
 pub const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 /// Maximum number of commands in one metadata request. It bounds the time of one apply.
 pub const COMMANDS_MAX: usize = 2_048;
 /// Maximum number of commands in one metadata request that a program of the first release can apply.
 pub const LEGACY_COMMANDS_MAX: usize = 1_024;
-/// Maximum number of members in all list changes of one metadata request. The same limit applies separately to the pending conversation changes in
-/// the request.
+/// Maximum number of members in all list changes of one metadata request. The same limit applies separately to the
+/// pending conversation changes in the request.
 pub const MEMBERS_MAX: usize = 10_000;
 /// Maximum number of channels in one response with offline commands.
 pub const SYNC_CHANNELS_MAX: usize = 1_000;
-/// Number of responses with offline commands that a user may still acknowledge. Older ones are forgotten, and their commands are sent again.
+/// Number of responses with offline commands that a user may still acknowledge. Older ones are forgotten, and their
+/// commands are sent again.
 pub const UNACKED_SYNCS_MAX: usize = 4;
 /// Maximum size of the value of one metadata row. Unit: bytes.
 pub const ROW_BYTES_MAX: usize = 64 << 10;
-/// Maximum size of one row with events for a backend: a message of maximum size plus some of its receivers. Unit: bytes.
+/// Maximum size of one row with events for a backend: a message of maximum size plus some of its receivers. Unit:
+/// bytes.
 pub const SPOOL_ROW_BYTES_MAX: usize = 3 << 20;
 /// Maximum number of dead letters of an endpoint. Above it, the oldest are removed.
-/// INVARIANT: the state machine uses this limit and the next one, so they must be the same on all nodes. A change needs a new command.
+/// INVARIANT: the state machine uses this limit and the next one, so they must be the same on all nodes. A change needs
+/// a new command.
 pub const DEAD_LETTERS_MAX: u64 = 10_000;
 /// Maximum size of all dead letters of an endpoint. Unit: bytes.
 pub const DEAD_LETTER_BYTES_MAX: u64 = 256 << 20;
-/// Maximum number of event keys and text pieces in one save of a stream. The two keys that end a message are always accepted.
+/// Maximum number of event keys and text pieces in one save of a stream. The two keys that end a message are always
+/// accepted.
 pub const EVENT_KEYS_MAX: usize = STREAM_KEYS_MAX + 2;
 /// Maximum size of one save of a stream: its texts and the names in it. Unit: bytes.
 pub const EVENTS_BYTES_MAX: usize = STREAM_BYTES_MAX + EVENT_KEYS_MAX * 5 * ID_BYTES_MAX;
@@ -60,34 +69,38 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 pub const QUERIES_MAX: usize = 4_096;
 /// Maximum number of queries in a lookup that runs on the runtime thread. Larger lookups run on the reader threads.
 pub const INLINE_QUERIES_MAX: usize = 32;
-/// Maximum number of rows that one request may read on the runtime thread, if they are in memory. Moving the request to a reader thread and back
-/// would cost about as much.
+/// Maximum number of rows that one request may read on the runtime thread, if they are in memory. Moving the request to
+/// a reader thread and back would cost about as much.
 pub const INLINE_ROWS_MAX: u32 = 64;
 /// Number of channels whose last sequence numbers are kept in memory. Each takes 16 bytes.
 pub const LAST_SEQ_CACHE_SLOTS: usize = 1 << 20;
 /// Maximum number of messages in one request that counts readers.
 pub const READ_COUNT_MESSAGES_MAX: usize = 100;
-/// Shortest and longest time for which the read positions of a channel's members are cached. So many requests for one large group cost little.
+/// Shortest and longest time for which the read positions of a channel's members are cached. So many requests for one
+/// large group cost little.
 pub const POSITIONS_TTL_RANGE: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(30));
-/// Positions are cached this many times as long as it took to read them, within [`POSITIONS_TTL_RANGE`]. So one channel uses at most 1% of a core.
+/// Positions are cached this many times as long as it took to read them, within [`POSITIONS_TTL_RANGE`]. So one channel
+/// uses at most 1% of a core.
 pub const POSITIONS_TTL_FACTOR: u32 = 100;
 /// Smallest number of members whose read positions are cached. Smaller channels are read for each request.
 pub const POSITIONS_MEMBERS_MIN: usize = 32;
 /// Maximum number of channels whose read positions are cached. Above it, the smallest are dropped.
 pub const POSITIONS_CHANNELS_MAX: usize = 64;
-/// Maximum number of members whose read positions are cached, in all channels. Each takes 24 bytes. Above it, the oldest channels are dropped.
+/// Maximum number of members whose read positions are cached, in all channels. Each takes 24 bytes. Above it, the
+/// oldest channels are dropped.
 pub const POSITIONS_MEMBERS_MAX: usize = 1_000_000;
 /// Maximum number of rows in one read or scan.
 pub const ROWS_MAX: u32 = 10_000;
-/// Maximum number of deletions that are subtracted from an unread count, the newest ones first. Messages of older deletions still count as unread.
+/// Maximum number of deletions that are subtracted from an unread count, the newest ones first. Messages of older
+/// deletions still count as unread.
 pub const UNREAD_TOMBSTONES_MAX: usize = 1_000;
-/// Maximum number of messages that a search by sender and client number reads, if it does not know the payload. These messages have the same client
-/// number, but different payloads. An append knows the payload, so it has no such limit.
+/// Maximum number of messages that a search by sender and client number reads, if it does not know the payload. These
+/// messages have the same client number, but different payloads. An append knows the payload, so it has no such limit.
 pub const SAME_MSG_NO_MAX: usize = 64;
 /// Maximum number of messages that are compared to find one by its id, or by the client number of an unknown sender.
 pub const LOOKUP_ROWS_MAX: usize = 100_000;
-/// Maximum number of messages that a search by id or client number compares on a slow-reader thread, which takes a few ms. Longer searches move to
-/// the search thread.
+/// Maximum number of messages that a search by id or client number compares on a slow-reader thread, which takes a few
+/// ms. Longer searches move to the search thread.
 pub const QUICK_LOOKUP_ROWS_MAX: usize = 2_000;
 const _: () = assert!(QUICK_LOOKUP_ROWS_MAX < LOOKUP_ROWS_MAX, "longer searches use the search thread");
 /// Maximum number of messages that one search returns.
@@ -96,15 +109,20 @@ pub const SEARCH_LIMIT_MAX: u32 = 1_000;
 pub const SEARCH_ROWS_MAX: usize = 10_000;
 /// Time limit of one search.
 pub const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit for one page of a list sorted by id. The caller waits for 2 s. Channels that were not reached in time come on the next page.
+/// Time limit for one page of a list sorted by id. The caller waits for 2 s. Channels that were not reached in time
+/// come on the next page.
 pub const LIST_PAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Memory for the cached ids and times of lists sorted by age. Enough for 1.5 million entries with usual ids. Unit: bytes.
+/// Memory for the cached ids and times of lists sorted by age. Enough for 1.5 million entries with usual ids. Unit:
+/// bytes.
 pub const AGE_CACHE_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of channels with the same id prefix that are sorted by their newest message. Reading them costs no more than a page sorted by id.
+/// Maximum number of channels with the same id prefix that are sorted by their newest message. Reading them costs no
+/// more than a page sorted by id.
 pub const ACTIVITY_SORT_CHANNELS_MAX: usize = 50_000;
-/// Maximum number of messages of a channel whose sizes are added up. The size of a longer channel is estimated from the files.
+/// Maximum number of messages of a channel whose sizes are added up. The size of a longer channel is estimated from the
+/// files.
 pub const EXACT_SIZE_ROWS_MAX: u64 = 1_000;
-/// Time that a search may wait for its thread. After it, the search is refused with OVERLOADED, because its caller would give up before the response.
+/// Time that a search may wait for its thread. After it, the search is refused with OVERLOADED, because its caller
+/// would give up before the response.
 pub const SEARCH_QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of raft log entries in one response.
 pub const LOG_PAGE_ENTRIES_MAX: u32 = 1_000;
@@ -112,7 +130,8 @@ pub const LOG_PAGE_ENTRIES_MAX: u32 = 1_000;
 pub const SHOWN_CHANGES_MAX: usize = 20;
 /// Maximum number of journal entries in one response.
 pub const JOURNAL_ENTRIES_MAX: u32 = 1_000;
-/// Size at which a response with records ends early. The caller then requests the rest. Below the largest gRPC message. Unit: bytes.
+/// Size at which a response with records ends early. The caller then requests the rest. Below the largest gRPC message.
+/// Unit: bytes.
 pub const RESPONSE_BYTES_MAX: usize = 6 << 20;
 /// Longest wait of a long poll. Unit: ms.
 pub const JOURNAL_WAIT_MS_MAX: u64 = 60_000;
@@ -131,11 +150,11 @@ pub const JOURNAL_SUMMARY_STEP: u64 = 1_024;
 pub const TRIMS_MAX: usize = 256;
 /// Approximate size of an index row of a message. Unit: bytes.
 pub const INDEX_ROW_BYTES: u64 = 40;
-/// A range of buckets is rewritten when this many of its bytes were removed. Neighbouring buckets are joined into ranges of at least this size. Unit:
-/// bytes.
+/// A range of buckets is rewritten when this many of its bytes were removed. Neighbouring buckets are joined into
+/// ranges of at least this size. Unit: bytes.
 pub const RECLAIM_THRESHOLD_BYTES: u64 = 64 << 20;
-/// A range is also rewritten when at least this many bytes were removed, and they make up at least a quarter of the range. Smaller amounts are left
-/// to normal compactions. Unit: bytes.
+/// A range is also rewritten when at least this many bytes were removed, and they make up at least a quarter of the
+/// range. Smaller amounts are left to normal compactions. Unit: bytes.
 pub const RECLAIM_BYTES_MIN: u64 = 1 << 20;
 /// Maximum size of the data that are rewritten in one step. A shutdown waits for the end of the step. Unit: bytes.
 pub const RECLAIM_STEP_BYTES: u64 = 256 << 20;
@@ -146,7 +165,8 @@ pub const RECLAIM_BYTES_PER_S: u64 = 64 << 20;
 pub const READER_THREADS: usize = 2;
 /// Threads for reads of many channels. They have a lower priority than messages.
 pub const SLOW_READER_THREADS: usize = 2;
-/// Threads for searches through all channels. They are separate, so that reads of conversations do not wait for searches.
+/// Threads for searches through all channels. They are separate, so that reads of conversations do not wait for
+/// searches.
 pub const SEARCH_THREADS: usize = 1;
 /// Maximum number of reads that wait for a reader thread. Further ones are refused with OVERLOADED.
 pub const READER_QUEUE_MAX: usize = 4_096;
@@ -167,16 +187,18 @@ pub const PEER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Time limit of the handshake between two nodes.
 pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that a node may take to connect to this one after a start, if this one has reached it: a pause between two attempts, and a handshake.
+/// Time that a node may take to connect to this one after a start, if this one has reached it: a pause between two
+/// attempts, and a handshake.
 pub const FIRST_STATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to confirm a message.
+/// After a pause of this length in this process, all other nodes seem silent. They then get the same time again to
+/// confirm a message.
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 /// Delay before the next address of a node is dialled in parallel.
 pub const NEXT_ADDRESS_DELAY: Duration = Duration::from_millis(300);
 /// Time limit of the response to a node that asks to join.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delay before a node discards data that the other nodes have lost. The delay lets it find further groups with such data. Afterwards it copies these
-/// groups from the other nodes.
+/// Delay before a node discards data that the other nodes have lost. The delay lets it find further groups with such
+/// data. Afterwards it copies these groups from the other nodes.
 pub const DIVERGENCE_RESET_DELAY: Duration = Duration::from_secs(2);
 /// Interval at which a start that waits for other nodes reports it. systemd gives up a minute after the last report.
 pub const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -190,41 +212,44 @@ pub const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const MEMBER_CHANGE_CONCURRENCY: usize = 16;
 /// Snapshots of groups that a node sends in parallel.
 pub const SNAPSHOT_CONCURRENCY: usize = 2;
-/// Rate limit of all snapshots that a node sends, so that they leave network and disk bandwidth for messages. Unit: bytes per second.
+/// Rate limit of all snapshots that a node sends, so that they leave network and disk bandwidth for messages. Unit:
+/// bytes per second.
 pub const SNAPSHOT_BYTES_PER_S: u64 = 50 << 20;
 /// A snapshot that makes no progress for this time is given up, and a new one begins.
 pub const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the groups are checked while the serving node is lost. Elections take only a few ms.
 pub const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in flight.
+/// Delay before a node asks again for the votes of a group. An earlier request would invalidate votes that are in
+/// flight.
 pub const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// After this time without a leader in a group, another node becomes a candidate, even if the serving node is reachable. The serving node may lack
-/// the last entries, and then cannot win the election.
+/// After this time without a leader in a group, another node becomes a candidate, even if the serving node is
+/// reachable. The serving node may lack the last entries, and then cannot win the election.
 pub const LEADERLESS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A serving node that is reachable but cannot lead is replaced after this time: its disk may hang.
 pub const CANNOT_LEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// A failover begins when this node cannot store for this time, because its log or its state is stuck. A full disk counts at once.
+/// A failover begins when this node cannot store for this time, because its log or its state is stuck. A full disk
+/// counts at once.
 pub const STORAGE_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The disk of the log counts as too slow after [`SLOW_SYNCS_MAX`] syncs in a row that took longer than this.
 pub const SLOW_SYNC_THRESHOLD: Duration = Duration::from_millis(1_500);
 /// See [`SLOW_SYNC_THRESHOLD`].
 pub const SLOW_SYNCS_MAX: u64 = 3;
-/// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full disk will probably fill up
-/// again soon.
+/// Time without a fault after which a node that could not store may serve again. The delay exists because a nearly full
+/// disk will probably fill up again soon.
 pub const OUTAGE_RECOVERY_DELAY: Duration = Duration::from_secs(30);
 /// Time for which the serving node asks the others not to fail over while its cluster daemon restarts.
 pub const RESTART_GRACE: Duration = Duration::from_secs(15);
 /// Longest time that a stopping cluster daemon waits until the other nodes know whether to fail over.
 pub const ANNOUNCE_STOP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time that a backup waits until this node has everything that was acknowledged. The limit is needed because there may be no other node left
-/// to confirm this.
+/// Longest time that a backup waits until this node has everything that was acknowledged. The limit is needed because
+/// there may be no other node left to confirm this.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// A replica that lacks fewer entries than this counts as complete.
 pub const REPLICA_LAG_ENTRIES_MAX: u64 = 100;
 /// A replica whose node was silent for longer does not count as complete.
 pub const REPLICA_SILENCE_MAX: Duration = Duration::from_secs(1);
-/// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a new voter has died within this
-/// time.
+/// A node that was silent for longer does not become a voter. Two of three voters are enough, so it does no harm if a
+/// new voter has died within this time.
 pub const VOTER_SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of nodes in a cluster: larger ones were not tested.
 pub const CLUSTER_NODES_MAX: usize = 5;
@@ -236,29 +261,36 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 /// Largest accepted difference between the clocks of two nodes. Unit: ms.
 pub const CLOCK_SKEW_MS_MAX: i64 = 2_000;
-/// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this. Unit: ms.
+/// Retention and the expiry of waiting events are paused while the clock of another node differs by more than this.
+/// Unit: ms.
 pub const RETENTION_SKEW_MS_MAX: u64 = 60_000;
 /// The clock of a silent node counts for this long after its last message.
 pub const CLOCK_SAMPLE_TTL: Duration = Duration::from_secs(3_600);
-/// The serving node hands its work over when its clock has been wrong for this time. After a short stall all other clocks seem to be behind.
+/// The serving node hands its work over when its clock has been wrong for this time. After a short stall all other
+/// clocks seem to be behind.
 pub const CLOCK_SKEW_TIMEOUT: Duration = Duration::from_secs(5);
-/// A second machine with the id of a member is reported when it has been refused for this time, and until it has been silent for this time. A node
-/// that restarts may also be refused for a moment.
+/// A second machine with the id of a member is reported when it has been refused for this time, and until it has been
+/// silent for this time. A node that restarts may also be refused for a moment.
 pub const DUPLICATE_NODE_REPORT_DELAY: Duration = Duration::from_secs(5);
-/// Maximum number of connections from other nodes after the handshake. Further ones are closed, and the other node dials again.
+/// Maximum number of connections from other nodes after the handshake. Further ones are closed, and the other node
+/// dials again.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
-/// Maximum number of connections that are in the handshake, including those from unknown machines. A further connection replaces the oldest one.
+/// Maximum number of connections that are in the handshake, including those from unknown machines. A further connection
+/// replaces the oldest one.
 pub const PEER_HANDSHAKES_MAX: usize = 256;
-/// Maximum number of connections between processes of different nodes, counted on each side. Further ones are closed, and dialled again.
+/// Maximum number of connections between processes of different nodes, counted on each side. Further ones are closed,
+/// and dialled again.
 pub const TUNNELS_MAX: usize = 4_096;
-/// Maximum number of handshakes in progress for the connections to one process of another node. Further connections wait.
+/// Maximum number of handshakes in progress for the connections to one process of another node. Further connections
+/// wait.
 pub const TUNNEL_HANDSHAKES_MAX: usize = 32;
 /// Size of the copy buffer of one connection between processes of different nodes. Unit: bytes.
 pub const TUNNEL_BUFFER_BYTES: usize = 32 << 10;
-/// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A failover takes only a few such periods.
+/// Time that gateways keep their clients while no node serves, in multiples of `raft.electionMax`. A failover takes
+/// only a few such periods.
 pub const NO_SERVING_NODE_LEASES: u32 = 24;
-/// Time that gateways keep their clients without a majority of the nodes, in multiples of `raft.electionMax`. Nothing is stored then, so clients
-/// should connect to another node.
+/// Time that gateways keep their clients without a majority of the nodes, in multiples of `raft.electionMax`. Nothing
+/// is stored then, so clients should connect to another node.
 pub const NO_QUORUM_LEASES: u32 = 4;
 /// Maximum number of frames that wait for one connection. At this number their senders wait.
 pub const PEER_QUEUE_FRAMES_MAX: usize = 1_024;
@@ -267,17 +299,25 @@ pub const PEER_FRAME_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of unanswered frames of one append stream.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 
-const _: () = assert!(TUNNEL_HANDSHAKES_MAX * CLUSTER_NODES_MAX < PEER_HANDSHAKES_MAX, "handshakes of members do not abort each other");
 const _: () = assert!(
-    wk_rpc::limits::RECONNECT_DELAY_MAX.as_millis() + PEER_HANDSHAKE_TIMEOUT.as_millis() < FIRST_STATE_TIMEOUT.as_millis(),
+    TUNNEL_HANDSHAKES_MAX * CLUSTER_NODES_MAX < PEER_HANDSHAKES_MAX,
+    "handshakes of members do not abort each other"
+);
+const _: () = assert!(
+    wk_rpc::limits::RECONNECT_DELAY_MAX.as_millis() + PEER_HANDSHAKE_TIMEOUT.as_millis()
+        < FIRST_STATE_TIMEOUT.as_millis(),
     "a node that is alive connects in time"
 );
 const _: () = assert!(PEER_FRAME_BYTES_MAX > 8 * ENTRY_BYTES_MAX, "an append has room for several entries");
-const _: () = assert!(MESSAGE_BYTES_MAX + CHANNEL_ID_BYTES_MAX + 64 < ENTRY_BYTES_MAX, "one message must fit one entry");
+const _: () =
+    assert!(MESSAGE_BYTES_MAX + CHANNEL_ID_BYTES_MAX + 64 < ENTRY_BYTES_MAX, "one message must fit one entry");
 const _: () = assert!(
     SEARCH_QUEUE_TIMEOUT.as_millis() + SEARCH_TIMEOUT.as_millis() < wk_rpc::limits::SEARCH_DEADLINE.as_millis(),
     "a search ends while its caller waits"
 );
 const _: () = assert!(ENTRY_BYTES_TARGET <= ENTRY_BYTES_MAX, "an entry is closed before it is full");
 const _: () = assert!(ENTRY_BYTES_MAX <= QUEUE_BYTES_MAX, "a full entry must fit the queue");
-const _: () = assert!(RESPONSE_BYTES_MAX + MESSAGE_BYTES_MAX < wk_rpc::limits::MESSAGE_BYTES_MAX, "an answer must fit one gRPC message");
+const _: () = assert!(
+    RESPONSE_BYTES_MAX + MESSAGE_BYTES_MAX < wk_rpc::limits::MESSAGE_BYTES_MAX,
+    "an answer must fit one gRPC message"
+);

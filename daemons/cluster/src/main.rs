@@ -24,6 +24,8 @@ fn main() -> ExitCode {
             return ExitCode::SUCCESS;
         }
         let config_file = cli.args.config.clone();
-        wk_lifecycle::run(wk_cluster::service::SPEC, &cli.args, |context| wk_cluster::service::run(context, config_file))
+        wk_lifecycle::run(wk_cluster::service::SPEC, &cli.args, |context| {
+            wk_cluster::service::run(context, config_file)
+        })
     })
 }

@@ -1,4 +1,5 @@
-//! Background work of the node: decides whether writes are accepted, updates gauges, flushes the state and purges the log.
+//! Background work of the node: decides whether writes are accepted, updates gauges, flushes the state and purges the
+//! log.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -71,8 +72,11 @@ impl Maintenance {
     /// Decides whether writes are accepted.
     fn update_write_gate(&self, syncs: &mut SlowSyncs) {
         let refusal = self.check_disk_space().or_else(|| self.check_write_stall());
-        let grace =
-            if refusal.as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull) { Duration::ZERO } else { STORAGE_STALL_TIMEOUT };
+        let grace = if refusal.as_ref().is_some_and(|refusal| refusal.code == Code::DiskFull) {
+            Duration::ZERO
+        } else {
+            STORAGE_STALL_TIMEOUT
+        };
         let outage = refusal.as_ref().map(|refusal| (refusal.detail.clone().into_owned(), grace));
         let slow_reason = self.check_slow_log(syncs);
         if self.gate.set_log_slow(slow_reason.is_some()) {
@@ -92,8 +96,9 @@ impl Maintenance {
     }
 
     fn check_disk_space(&self) -> Option<Refusal> {
-        let read_disk =
-            |folder: &PathBuf| DiskSpace::for_folder(folder).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok();
+        let read_disk = |folder: &PathBuf| {
+            DiskSpace::for_folder(folder).inspect_err(|err| tracing::warn!(%err, "free space cannot be read")).ok()
+        };
         let disk_space = self.folders.iter().filter_map(read_disk).min_by_key(|disk_space| disk_space.free_bytes)?;
         set_gauge(&self.dispatcher.metrics.store.disk_free_bytes, disk_space.free_bytes);
         let is_low = disk_space.is_full(self.disk_reserve_bytes.saturating_mul(2), self.gate.is_disk_low());
@@ -110,11 +115,12 @@ impl Maintenance {
         is_full.then(|| Refusal::disk_full(disk_space.full_message(self.disk_reserve_bytes)))
     }
 
-    /// Refuses writes when the compaction of the state database is too far behind. Otherwise RocksDB would block the writes, and with them the
-    /// threads of the groups.
+    /// Refuses writes when the compaction of the state database is too far behind. Otherwise RocksDB would block the
+    /// writes, and with them the threads of the groups.
     fn check_write_stall(&self) -> Option<Refusal> {
         let db = self.dispatcher.shards.db();
-        db.is_write_stalled().then(|| Refusal::overloaded("the state database is behind with the compaction of its files"))
+        db.is_write_stalled()
+            .then(|| Refusal::overloaded("the state database is behind with the compaction of its files"))
     }
 
     /// Detects a log disk that hangs or is too slow: it returns no error, and writes wait for it.
@@ -187,9 +193,15 @@ fn set_gauge(gauge: &IntGauge, value: u64) {
     gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
 }
 
-/// Enables new features after an upgrade, once this program has run for `initial_delay`. This happens only on a single node. In a cluster the operator must
-/// enable them, because another node may still run an older program.
-pub async fn raise_features(group: Group, cluster_state: ClusterState, db: DataDb, initial_delay: Duration, stop: CancellationToken) {
+/// Enables new features after an upgrade, once this program has run for `initial_delay`. This happens only on a single
+/// node. In a cluster the operator must enable them, because another node may still run an older program.
+pub async fn raise_features(
+    group: Group,
+    cluster_state: ClusterState,
+    db: DataDb,
+    initial_delay: Duration,
+    stop: CancellationToken,
+) {
     let mut delay = initial_delay;
     while cluster_state.members().serving_node().is_none()
         && cluster_state.layout().is_some_and(|layout| layout.features < SINGLE_NODE_AUTO)
@@ -201,9 +213,12 @@ pub async fn raise_features(group: Group, cluster_state: ClusterState, db: DataD
         }
         match group.propose(Layout::raise_features_command(SINGLE_NODE_AUTO)).await {
             Ok(_) => {
-                tracing::info!(features = SINGLE_NODE_AUTO, "new features are in use: older programs refuse these data from now on");
-                // Writes the features to the state now. An older program then refuses the data with a clear error, instead of stopping at an unknown
-                // command in the log.
+                tracing::info!(
+                    features = SINGLE_NODE_AUTO,
+                    "new features are in use: older programs refuse these data from now on"
+                );
+                // Writes the features to the state now. An older program then refuses the data with a clear error,
+                // instead of stopping at an unknown command in the log.
                 if let Err(error) = blocking_flush(&db).await {
                     abort_process(&error);
                 }
@@ -250,7 +265,16 @@ mod tests {
     #[test]
     fn disk_is_slow_after_several_slow_syncs_until_a_fast_one() {
         let mut syncs = SlowSyncs::default();
-        let totals = [(1, 9_000), (50, 9_100), (51, 11_100), (52, 13_100), (52, 13_100), (53, 15_100), (53, 15_100), (54, 15_101)];
+        let totals = [
+            (1, 9_000),
+            (50, 9_100),
+            (51, 11_100),
+            (52, 13_100),
+            (52, 13_100),
+            (53, 15_100),
+            (53, 15_100),
+            (54, 15_101),
+        ];
         let slow = totals.map(|(count, ms)| syncs.record(count, ms * 1_000).map(|average| average.as_secs()));
         assert_eq!(slow, [None, None, None, None, None, Some(2), Some(2), None]);
     }

@@ -6,7 +6,8 @@ use wk_proto::cluster::v1::NodesReply;
 use wk_telemetry::{CounterVec, GaugeVec, Histogram, IntCounter, IntGauge, Metrics as Registry};
 
 /// Upper bounds of the propose histograms. Unit: ms, as the existing dashboards expect.
-const LATENCY_BUCKETS_MS: &[f64] = &[0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 125.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0];
+const LATENCY_BUCKETS_MS: &[f64] =
+    &[0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 125.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0];
 /// Upper bounds of batch sizes.
 const SIZE_BUCKETS: &[f64] = &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
 /// Latency that separates the counters of slow and fast proposals. Source: `docs/protocol/metrics.md` §3.
@@ -81,8 +82,10 @@ impl ApplyMetrics {
 
     fn for_slot_groups(registry: &Registry) -> Self {
         Self {
-            entries: registry.counter("wk_cluster_slot_apply_entries_total", "Entries with metadata that were applied."),
-            bytes: registry.counter("wk_cluster_slot_apply_bytes_total", "Bytes of rows written by entries with metadata."),
+            entries: registry
+                .counter("wk_cluster_slot_apply_entries_total", "Entries with metadata that were applied."),
+            bytes: registry
+                .counter("wk_cluster_slot_apply_bytes_total", "Bytes of rows written by entries with metadata."),
             batch_entries: registry.histogram(
                 "wk_cluster_slot_apply_batch_entries",
                 "Entries with metadata applied together.",
@@ -93,8 +96,10 @@ impl ApplyMetrics {
 
     fn for_channel_groups(registry: &Registry) -> Self {
         Self {
-            entries: registry.counter("wk_cluster_channel_apply_entries_total", "Entries with messages that were applied."),
-            bytes: registry.counter("wk_cluster_channel_apply_bytes_total", "Bytes of rows written by entries with messages."),
+            entries: registry
+                .counter("wk_cluster_channel_apply_entries_total", "Entries with messages that were applied."),
+            bytes: registry
+                .counter("wk_cluster_channel_apply_bytes_total", "Bytes of rows written by entries with messages."),
             batch_entries: registry.histogram(
                 "wk_cluster_channel_apply_batch_entries",
                 "Entries with messages applied together.",
@@ -164,7 +169,10 @@ const PROBLEM_LABELS: [&str; 7] = ["away", "lacks", "cannot_store", "no_clients"
 impl ClusterMetrics {
     fn new(registry: &Registry) -> Self {
         Self {
-            spare_nodes: registry.gauge("wk_cluster_spare_nodes", "Nodes that may fail while messages go on; -1: nothing is stored now."),
+            spare_nodes: registry.gauge(
+                "wk_cluster_spare_nodes",
+                "Nodes that may fail while messages go on; -1: nothing is stored now.",
+            ),
             problems: registry.gauge_vec(
                 "wk_cluster_troubles",
                 "What is wrong with nodes of the cluster, by kind.",
@@ -178,7 +186,10 @@ impl ClusterMetrics {
     pub fn update(&self, reply: &NodesReply) {
         self.spare_nodes.set(if reply.nothing_stored.is_empty() { reply.may_fail.into() } else { -1 });
         for (index, _) in PROBLEM_LABELS.iter().enumerate() {
-            let of_kind = reply.troubles.iter().filter(|problem| usize::try_from(problem.kind).is_ok_and(|kind| kind == index + 1));
+            let of_kind = reply
+                .troubles
+                .iter()
+                .filter(|problem| usize::try_from(problem.kind).is_ok_and(|kind| kind == index + 1));
             self.problems.at(index).set(i64::try_from(of_kind.count()).unwrap_or(i64::MAX));
         }
     }
@@ -258,7 +269,8 @@ pub const REQUEST_KINDS: [&str; 29] = [
     "current",
 ];
 
-/// Kinds of requests in flight. A shutdown waits for writes. It does not wait for other requests, because a long poll may not end by itself.
+/// Kinds of requests in flight. A shutdown waits for writes. It does not wait for other requests, because a long poll
+/// may not end by itself.
 pub const IN_FLIGHT_KINDS: [&str; 2] = ["write", "other"];
 
 impl Metrics {
@@ -289,30 +301,63 @@ impl Metrics {
             channel_apply: ApplyMetrics::for_channel_groups(registry),
             channel_active: registry.gauge("cluster_channel_active_count", "Raft groups for messages that are open."),
             messages_stored: registry.counter("wk_cluster_messages_stored_total", "Messages that were stored."),
-            duplicates: registry
-                .counter("wk_cluster_messages_duplicate_total", "Messages that were not stored again, because they were known."),
-            entry_messages: registry.histogram("wk_cluster_entry_messages", "Messages that share an entry and its sync.", SIZE_BUCKETS),
+            duplicates: registry.counter(
+                "wk_cluster_messages_duplicate_total",
+                "Messages that were not stored again, because they were known.",
+            ),
+            entry_messages: registry.histogram(
+                "wk_cluster_entry_messages",
+                "Messages that share an entry and its sync.",
+                SIZE_BUCKETS,
+            ),
             queue_messages: registry.gauge("wk_cluster_append_queue_messages", "Messages that wait to be proposed."),
-            requests: registry.counter_vec("wk_cluster_requests_total", "Requests of other daemons, by kind.", "kind", &REQUEST_KINDS),
+            requests: registry.counter_vec(
+                "wk_cluster_requests_total",
+                "Requests of other daemons, by kind.",
+                "kind",
+                &REQUEST_KINDS,
+            ),
             requests_in_flight: registry.gauge_vec(
                 "wk_cluster_requests_open",
                 "Requests that are not answered yet.",
                 "kind",
                 &IN_FLIGHT_KINDS,
             ),
-            refused: registry.counter_vec("wk_cluster_refused_total", "Requests refused, by reason.", "reason", &REFUSAL_LABELS),
+            refused: registry.counter_vec(
+                "wk_cluster_refused_total",
+                "Requests refused, by reason.",
+                "reason",
+                &REFUSAL_LABELS,
+            ),
             ids_issued: registry.counter("wk_cluster_ids_total", "Message ids that gateway and api have made."),
-            leaders: registry.gauge_vec("wk_cluster_group_leaders", "Raft groups led by this node.", "kind", &["node", "slot", "channel"]),
+            leaders: registry.gauge_vec(
+                "wk_cluster_group_leaders",
+                "Raft groups led by this node.",
+                "kind",
+                &["node", "slot", "channel"],
+            ),
             retention: RetentionMetrics {
-                removed: registry.counter_vec("wk_cluster_messages_removed_total", "Messages removed.", "why", &["limit", "request"]),
-                reclaimable_bytes: registry.gauge("wk_cluster_reclaim_owed_bytes", "Bytes that removed messages still take on disk."),
-                rewritten_bytes: registry
-                    .counter("wk_cluster_reclaim_rewritten_bytes_total", "Bytes of files rewritten to free disk space."),
-                clock_suspect: registry
-                    .gauge("wk_cluster_retention_clock_doubtful", "1 while limits remove nothing, because the clock may be wrong."),
+                removed: registry.counter_vec(
+                    "wk_cluster_messages_removed_total",
+                    "Messages removed.",
+                    "why",
+                    &["limit", "request"],
+                ),
+                reclaimable_bytes: registry
+                    .gauge("wk_cluster_reclaim_owed_bytes", "Bytes that removed messages still take on disk."),
+                rewritten_bytes: registry.counter(
+                    "wk_cluster_reclaim_rewritten_bytes_total",
+                    "Bytes of files rewritten to free disk space.",
+                ),
+                clock_suspect: registry.gauge(
+                    "wk_cluster_retention_clock_doubtful",
+                    "1 while limits remove nothing, because the clock may be wrong.",
+                ),
             },
-            last_backup_time: registry
-                .gauge("wk_cluster_backup_seconds", "Time of the last whole backup since 1970; 0: there is none. Unit: s."),
+            last_backup_time: registry.gauge(
+                "wk_cluster_backup_seconds",
+                "Time of the last whole backup since 1970; 0: there is none. Unit: s.",
+            ),
             store: Self::store(registry),
             cluster: ClusterMetrics::new(registry),
         }
@@ -321,15 +366,22 @@ impl Metrics {
     fn channel_propose(registry: &Registry) -> ProposeMetrics {
         ProposeMetrics {
             count: registry.counter("cluster_channel_propose_count_total", "Entries with messages that were proposed."),
-            failed: registry.counter("cluster_channel_propose_failed_count_total", "Entries with messages that failed."),
+            failed: registry
+                .counter("cluster_channel_propose_failed_count_total", "Entries with messages that failed."),
             latency_ms: registry.histogram(
                 "cluster_channel_propose_latency",
                 "Time from the proposal of messages to their storage. Unit: ms.",
                 LATENCY_BUCKETS_MS,
             ),
             slow_and_fast: Some((
-                registry.counter("cluster_channel_propose_latency_over_500ms_total", "Entries with messages that took over 500 ms."),
-                registry.counter("cluster_channel_propose_latency_under_500ms_total", "Entries with messages that took 500 ms at most."),
+                registry.counter(
+                    "cluster_channel_propose_latency_over_500ms_total",
+                    "Entries with messages that took over 500 ms.",
+                ),
+                registry.counter(
+                    "cluster_channel_propose_latency_under_500ms_total",
+                    "Entries with messages that took 500 ms at most.",
+                ),
             )),
         }
     }
@@ -339,15 +391,22 @@ impl Metrics {
             syncs: registry.counter("wk_cluster_log_syncs_total", "Syncs of the raft log."),
             sync_items: registry.counter("wk_cluster_log_items_total", "Items written to the raft log."),
             sync_bytes: registry.counter("wk_cluster_log_bytes_total", "Bytes written to the raft log."),
-            sync_micros: registry.counter("wk_cluster_log_sync_microseconds_total", "Total time of the syncs of the raft log. Unit: us."),
-            sync_micros_max: registry.gauge("wk_cluster_log_sync_max_microseconds", "Longest sync since the start. Unit: us."),
+            sync_micros: registry.counter(
+                "wk_cluster_log_sync_microseconds_total",
+                "Total time of the syncs of the raft log. Unit: us.",
+            ),
+            sync_micros_max: registry
+                .gauge("wk_cluster_log_sync_max_microseconds", "Longest sync since the start. Unit: us."),
             queue_items: registry.gauge("wk_cluster_log_queue_items", "Items that wait to be written to the raft log."),
             queue_bytes: registry.gauge("wk_cluster_log_queue_bytes", "Bytes that wait to be written to the raft log."),
-            queue_refused: registry.counter("wk_cluster_log_queue_refused_total", "Items that found the queue of the raft log full."),
+            queue_refused: registry
+                .counter("wk_cluster_log_queue_refused_total", "Items that found the queue of the raft log full."),
             memtable_bytes: registry.gauge("db_memtable_size", "Bytes in memtables of both databases."),
             disk_bytes: registry.gauge("db_disk_space_usage", "Bytes in files of both databases."),
-            unflushed_bytes: registry
-                .gauge("wk_cluster_data_unflushed_bytes", "State that is only in memory and in the raft log. Unit: bytes."),
+            unflushed_bytes: registry.gauge(
+                "wk_cluster_data_unflushed_bytes",
+                "State that is only in memory and in the raft log. Unit: bytes.",
+            ),
             disk_free_bytes: registry.gauge("wk_cluster_disk_free_bytes", "Free space on the data disk. Unit: bytes."),
             flushes: registry.counter("db_flush_count_total", "Flushes of the state to its files."),
             flush_last_ms: registry.gauge("wk_cluster_flush_last_milliseconds", "Time of the last flush. Unit: ms."),

@@ -1,4 +1,5 @@
-//! The node: its identity, the node group, the groups of each bucket, the members of the cluster, and the first start after a restore.
+//! The node: its identity, the node group, the groups of each bucket, the members of the cluster, and the first start
+//! after a restore.
 
 pub mod empty_folder;
 pub mod identity;

@@ -4,12 +4,14 @@
 //! - [`frame`]: frames as bytes; [`tls`]: encryption; [`handshake`]: admits only nodes of this cluster;
 //! - [`client`]: client side of consensus; [`server`]: server side; [`snapshot`]: snapshots of groups;
 //! - [`tunnel`]: connections to processes on other nodes; [`processes`]: lists of these processes;
-//! - [`links`]: the thread and the shared state; [`dialer`]: outgoing connections; [`acceptor`]: incoming connections; [`join`]: joining a cluster;
-//! - pure decisions: [`tracker`] (reachability of nodes), [`address_book`] (their addresses), [`shared_settings`] (differing settings);
+//! - [`links`]: the thread and the shared state; [`dialer`]: outgoing connections; [`acceptor`]: incoming connections;
+//!   [`join`]: joining a cluster;
+//! - pure decisions: [`tracker`] (reachability of nodes), [`address_book`] (their addresses), [`shared_settings`]
+//!   (differing settings);
 //! - [`duplicate_node`]: two machines with the same node id.
 //!
-//! Everything except the tunnels runs on one thread, which is separate from requests and raft groups, so that they never delay a heartbeat. A single
-//! node starts none of this.
+//! Everything except the tunnels runs on one thread, which is separate from requests and raft groups, so that they
+//! never delay a heartbeat. A single node starts none of this.
 //!
 //! Invariants:
 //! - nothing but the handshake is read from a connection before its other side has authenticated itself;

@@ -129,7 +129,10 @@ impl ReadPool {
     ///
     /// # Cancel safety
     /// Safe, but the read may still run.
-    pub async fn read<T: Send + 'static>(&self, read: impl FnOnce() -> Result<T, Refusal> + Send + 'static) -> Result<T, Refusal> {
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
         let (result_tx, result_rx) = oneshot::channel();
         self.submit(move || {
             // The error is ignored: the caller may be gone.

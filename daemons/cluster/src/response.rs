@@ -13,7 +13,8 @@ use crate::error::Refusal;
 /// Item in a stream of responses.
 pub type StreamItem = Result<pb::Reply, Status>;
 
-/// Pending response to a request. Until it is sent, the request counts as in flight. If this value is dropped, the caller gets "unknown outcome".
+/// Pending response to a request. Until it is sent, the request counts as in flight. If this value is dropped, the
+/// caller gets "unknown outcome".
 #[derive(Debug)]
 pub struct PendingResponse {
     id: u64,
@@ -35,7 +36,8 @@ pub struct NodeStatus {
 }
 
 impl PendingResponse {
-    /// Creates the response to request `id`. It is sent through `permit`. `in_flight` counts the responses that were not sent yet.
+    /// Creates the response to request `id`. It is sent through `permit`. `in_flight` counts the responses that were
+    /// not sent yet.
     pub fn new(id: u64, permit: mpsc::OwnedPermit<StreamItem>, in_flight: IntGauge, node_status: NodeStatus) -> Self {
         in_flight.inc();
         Self { id, permit: Some(permit), in_flight, node_status }

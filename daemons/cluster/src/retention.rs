@@ -1,8 +1,9 @@
 //! Removes messages because of limits, or on request of a backend, and frees their disk space.
 //!
-//! [`Sweeper`] periodically checks the channels of the groups that this node leads. [`plan`] finds the messages over a limit. [`Remover`] removes these
-//! messages, and messages that a backend asks to delete. It uses the raft log, so that every replica of a channel loses the same messages. [`Reclaimer`]
-//! rewrites files with many removed messages. [`safeguards`] protects messages that no limit may remove. Description for operators: `docs/space.md`.
+//! [`Sweeper`] periodically checks the channels of the groups that this node leads. [`plan`] finds the messages over a
+//! limit. [`Remover`] removes these messages, and messages that a backend asks to delete. It uses the raft log, so that
+//! every replica of a channel loses the same messages. [`Reclaimer`] rewrites files with many removed messages.
+//! [`safeguards`] protects messages that no limit may remove. Description for operators: `docs/space.md`.
 
 pub mod limits;
 pub mod plan;
@@ -29,9 +30,14 @@ use crate::error::Refusal;
 use crate::shard::read as metadata;
 
 /// Size of a channel, and the limits that apply to it.
-pub fn channel_usage(db: &DataDb, retention_settings: &RetentionSettings, request: &pb::ExtentRequest) -> Result<pb::ExtentReply, Refusal> {
+pub fn channel_usage(
+    db: &DataDb,
+    retention_settings: &RetentionSettings,
+    request: &pb::ExtentRequest,
+) -> Result<pb::ExtentReply, Refusal> {
     let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
-    let key = pb::RowKey { table: pb::Table::Retention.into(), id: base_id(&channel.id).to_owned(), sub: channel.r#type };
+    let key =
+        pb::RowKey { table: pb::Table::Retention.into(), id: base_id(&channel.id).to_owned(), sub: channel.r#type };
     let overrides = metadata::row(db, &key)?.and_then(|row| pb::RetentionRow::decode(&*row).ok()).map(Limits::from);
     let limits = retention_settings.limits_for(channel_type(channel)?, overrides);
     Ok(pb::ExtentReply { bytes: browse::channel_bytes(db, channel)?, limits: Some(limits.into()) })

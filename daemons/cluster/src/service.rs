@@ -45,10 +45,12 @@ const CONFIG_FILE_ENV: &str = "WK_CONFIG_FILE";
 /// Name and health components of this program.
 pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::Cluster, components: &COMPONENTS };
 
-/// Runs the daemon until it has drained. `config_file`: path of the configuration file; `None`: it is in `WK_CONFIG_FILE`, or there is no file.
+/// Runs the daemon until it has drained. `config_file`: path of the configuration file; `None`: it is in
+/// `WK_CONFIG_FILE`, or there is no file.
 ///
 /// # Errors
-/// [`Failure`] with the exit code: 75 when the data folder is in use, 78 when data are missing or do not fit the configuration, otherwise 1.
+/// [`Failure`] with the exit code: 75 when the data folder is in use, 78 when data are missing or do not fit the
+/// configuration, otherwise 1.
 pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), Failure> {
     let (mode, env) = (context.config().mode, wk_config::Env::from_process());
     let config = Config::from_file(context.config());
@@ -76,10 +78,11 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
         wait_status.set_reason(String::new());
         context.component(name).set_serving();
     };
-    let engine = match startup::open(&context, &config, &wait_status, || Engine::open(&config, &metrics, &on_stage)).await {
-        Ok(engine) => Arc::new(engine),
-        Err(error) => return map_open_error(error),
-    };
+    let engine =
+        match startup::open(&context, &config, &wait_status, || Engine::open(&config, &metrics, &on_stage)).await {
+            Ok(engine) => Arc::new(engine),
+            Err(error) => return map_open_error(error),
+        };
     let diverged = discard_diverged_replicas(engine.dispatch().shards.groups().clone());
     // Cancel-safe: in both cases the process ends.
     tokio::select! {
@@ -88,8 +91,8 @@ pub async fn run(context: Context, config_file: Option<PathBuf>) -> Result<(), F
     }
 }
 
-/// Waits until this node is found to have data that the other nodes have lost. Then discards this node's replicas of these groups, and returns the
-/// reason for the exit. The next process copies the data of the other nodes.
+/// Waits until this node is found to have data that the other nodes have lost. Then discards this node's replicas of
+/// these groups, and returns the reason for the exit. The next process copies the data of the other nodes.
 async fn discard_diverged_replicas(groups: Groups) -> String {
     while !groups.any_diverged() {
         sleep(PEER_STATE_INTERVAL).await;
@@ -97,23 +100,37 @@ async fn discard_diverged_replicas(groups: Groups) -> String {
     // Give the other groups time to detect the same problem, so that all affected groups are discarded together.
     sleep(DIVERGENCE_RESET_DELAY).await;
     match groups.abandon_diverged(unix_ms()).await {
-        Ok(()) => "this node has data that the others have lost: it begins anew, and takes whole copies of theirs".to_owned(),
+        Ok(()) => {
+            "this node has data that the others have lost: it begins anew, and takes whole copies of theirs".to_owned()
+        }
         Err(err) => format!("this node has data that the others have lost, and cannot note it: {err}"),
     }
 }
 
 /// Serves the other daemons until this one has drained.
-async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, wait_status: &startup::WaitStatus) -> Result<(), Failure> {
+async fn serve(
+    context: &Context,
+    engine: Arc<Engine>,
+    metrics: &Metrics,
+    wait_status: &startup::WaitStatus,
+) -> Result<(), Failure> {
     register_liveness_probe(context, &engine);
     let open_writes = metrics.writes_in_flight().clone();
-    context.set_in_flight_source(move || InFlight { unsettled: u64::try_from(open_writes.get()).unwrap_or(0), ..InFlight::default() });
+    context.set_in_flight_source(move || InFlight {
+        unsettled: u64::try_from(open_writes.get()).unwrap_or(0),
+        ..InFlight::default()
+    });
 
     let shutdown = context.shutdown_token();
     let table = wk_rpc::table::watch(context.runtime_dir().join(NODE_SOCKET), &context.instance().to_string(), 0);
     engine.connect_processes(context.runtime_dir().to_owned());
-    serving_node::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason)).await.or_exit(Exit::Failed)?;
+    serving_node::maintain_lease_file(context, engine.failover(), |reason| wait_status.set_reason(reason))
+        .await
+        .or_exit(Exit::Failed)?;
     if let Some(failover) = engine.failover().cloned() {
-        context.tasks().spawn(shutdown.clone().run_until_cancelled_owned(fail_over_on_node_stop(table.clone(), failover)));
+        context
+            .tasks()
+            .spawn(shutdown.clone().run_until_cancelled_owned(fail_over_on_node_stop(table.clone(), failover)));
     }
     let routes = engine.routes();
     let on_shutdown = {
@@ -128,9 +145,10 @@ async fn serve(context: &Context, engine: Arc<Engine>, metrics: &Metrics, wait_s
             engine.stop_streams().await;
         }
     };
-    // Without the supervisor, under native systemd units, this process hosts the node table. The lock on the data folder ensures that no other
-    // process hosts it.
-    let table_host = context.is_systemd_native().then(|| TableServer::open(context)).transpose().or_exit(Exit::Temporary)?;
+    // Without the supervisor, under native systemd units, this process hosts the node table. The lock on the data
+    // folder ensures that no other process hosts it.
+    let table_host =
+        context.is_systemd_native().then(|| TableServer::open(context)).transpose().or_exit(Exit::Temporary)?;
     let serve_table = async {
         match table_host {
             Some(table_host) => table_host.serve(shutdown.clone()).await.or_exit(Exit::Failed),
@@ -189,7 +207,9 @@ fn exit_code_for(error: &OpenError) -> Exit {
         OpenError::Identity(IdentityError::Locked { .. })
         | OpenError::Restore(RestoreError::ClockBehind { .. })
         | OpenError::PeerPort { .. } => Exit::Temporary,
-        OpenError::Identity(IdentityError::WrongNode { .. } | IdentityError::Damaged { .. } | IdentityError::Missing { .. })
+        OpenError::Identity(
+            IdentityError::WrongNode { .. } | IdentityError::Damaged { .. } | IdentityError::Missing { .. },
+        )
         | OpenError::SlotGroupCount { .. }
         | OpenError::UnsupportedFeatures { .. }
         | OpenError::ClusterIdMismatch { .. }
@@ -199,7 +219,9 @@ fn exit_code_for(error: &OpenError) -> Exit {
         | OpenError::MissingPeerConfig
         | OpenError::NodeRemoved { .. }
         | OpenError::Store(wk_store::OpenError::FormatMismatch { .. })
-        | OpenError::Restore(RestoreError::MissingSettings { .. } | RestoreError::ForeignLog { .. } | RestoreError::MissingLayout { .. })
+        | OpenError::Restore(
+            RestoreError::MissingSettings { .. } | RestoreError::ForeignLog { .. } | RestoreError::MissingLayout { .. },
+        )
         // A restart does not bring the lost data back.
         | OpenError::Store(wk_store::OpenError::LogLoss { .. }) => Exit::BadConfig,
         _ => Exit::Failed,

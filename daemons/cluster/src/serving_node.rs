@@ -1,5 +1,5 @@
-//! Writes the file from which the other daemons of this node learn which node is the *serving node*: the one that does the work
-//! for the whole cluster.
+//! Writes the file from which the other daemons of this node learn which node is the *serving node*: the one that does
+//! the work for the whole cluster.
 
 use std::io;
 
@@ -9,7 +9,8 @@ use wk_rpc::clock::monotonic_ms;
 use wk_types::{Incarnation, NodeId};
 
 use crate::limits::{
-    NO_QUORUM_LEASES, NO_SERVING_NODE_LEASES, PEER_STATE_INTERVAL, RESTART_GRACE, UNREACHABLE_AFTER, WAIT_REPORT_INTERVAL,
+    NO_QUORUM_LEASES, NO_SERVING_NODE_LEASES, PEER_STATE_INTERVAL, RESTART_GRACE, UNREACHABLE_AFTER,
+    WAIT_REPORT_INTERVAL,
 };
 use crate::node::members::removed_message;
 use crate::node::{Failover, Reconciler};
@@ -25,20 +26,30 @@ struct LeaseWriter {
     served_gateway: Option<(Incarnation, Instant)>,
 }
 
-/// Writes the file for the other daemons, and keeps it up to date in the background. Returns when it is known which node serves. Until then `on_waiting`
-/// is called with the reason.
+/// Writes the file for the other daemons, and keeps it up to date in the background. Returns when it is known which
+/// node serves. Until then `on_waiting` is called with the reason.
 ///
 /// # Errors
 /// The file could not be written.
-pub async fn maintain_lease_file(context: &Context, failover: Option<&Failover>, on_waiting: impl Fn(String)) -> io::Result<()> {
+pub async fn maintain_lease_file(
+    context: &Context,
+    failover: Option<&Failover>,
+    on_waiting: impl Fn(String),
+) -> io::Result<()> {
     let Some(failover) = failover.cloned() else { return ServingLease::write(None, context.runtime_dir()) };
-    // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline, even while no other node is
-    // reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
+    // The previous cluster daemon may have written a deadline until which clients stay connected. Keep this deadline,
+    // even while no other node is reachable. Cap it, because it may come from the monotonic clock of an earlier boot.
     let previous_expiry_ms = ServingLease::read(context.runtime_dir()).map_or(0, |lease| lease.expires_at_ms);
-    let expires_at_ms = previous_expiry_ms.min(monotonic_ms_after(failover.reconciler().links().lease() * NO_SERVING_NODE_LEASES));
+    let expires_at_ms =
+        previous_expiry_ms.min(monotonic_ms_after(failover.reconciler().links().lease() * NO_SERVING_NODE_LEASES));
     let initial = ServingLease { expires_at_ms, ..ServingLease::default() };
-    let mut writer =
-        LeaseWriter { context: context.clone(), failover, last_written: initial, started: Instant::now(), served_gateway: None };
+    let mut writer = LeaseWriter {
+        context: context.clone(),
+        failover,
+        last_written: initial,
+        started: Instant::now(),
+        served_gateway: None,
+    };
     let (stop, mut next_report) = (context.shutdown_token(), Instant::now());
     while let Err(reason) = writer.renew().await? {
         if Instant::now() >= next_report {
@@ -61,14 +72,17 @@ pub async fn maintain_lease_file(context: &Context, failover: Option<&Failover>,
     Ok(())
 }
 
-/// Announces the end of this process. If `node_is_stopping` is true, the whole node is stopping, and the cluster fails over to another node. Otherwise the other nodes and the
-/// local daemons wait until this process has restarted.
+/// Announces the end of this process. If `node_is_stopping` is true, the whole node is stopping, and the cluster fails
+/// over to another node. Otherwise the other nodes and the local daemons wait until this process has restarted.
 pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopping: bool) {
     if node_is_stopping {
         failover.begin_leaving();
     }
     let mut lease = ServingLease::read(context.runtime_dir()).unwrap_or_default();
-    if lease.serving_node == context.config().cluster.node_id && lease.expires_at_ms > monotonic_ms() && !failover.leaving() {
+    if lease.serving_node == context.config().cluster.node_id
+        && lease.expires_at_ms > monotonic_ms()
+        && !failover.leaving()
+    {
         lease.expires_at_ms = lease.expires_at_ms.max(monotonic_ms_after(RESTART_GRACE));
         if let Err(err) = ServingLease::write(Some(&lease), context.runtime_dir()) {
             tracing::warn!(%err, "clients may be disconnected while the cluster daemon is away");
@@ -82,22 +96,26 @@ fn monotonic_ms_after(duration: std::time::Duration) -> u64 {
 }
 
 impl LeaseWriter {
-    /// Whether the serving node delivers messages to the local gateway. A short interruption is ignored, because the cluster daemon of the serving
-    /// node may be restarting.
+    /// Whether the serving node delivers messages to the local gateway. A short interruption is ignored, because the
+    /// cluster daemon of the serving node may be restarting.
     fn is_served(&mut self, reconciler: &Reconciler) -> bool {
         if let Some(gateway) = reconciler.served_gateway() {
             self.served_gateway = Some((gateway, Instant::now()));
         }
         let gateway = reconciler.links().processes().gateway();
-        self.served_gateway
-            .is_some_and(|(served_gateway, last_seen)| Some(served_gateway) == gateway && last_seen.elapsed() < UNREACHABLE_AFTER)
+        self.served_gateway.is_some_and(|(served_gateway, last_seen)| {
+            Some(served_gateway) == gateway && last_seen.elapsed() < UNREACHABLE_AFTER
+        })
     }
 
     /// Writes the file when something has changed. The inner error explains why this node should serve but cannot yet.
     async fn renew(&mut self) -> io::Result<Result<(), String>> {
         let reconciler = self.failover.reconciler().clone();
         let (local_id, raft_lease) = (NodeId(self.context.config().cluster.node_id), reconciler.links().lease());
-        let lease = ServingLease { can_deliver: self.is_served(&reconciler) && !reconciler.is_log_slow(), ..reconciler.serving_lease() };
+        let lease = ServingLease {
+            can_deliver: self.is_served(&reconciler) && !reconciler.is_log_slow(),
+            ..reconciler.serving_lease()
+        };
         let lease = match self.failover.confirm_serving().await {
             Ok(serving_term) => ServingLease {
                 serving_term,

@@ -1,7 +1,7 @@
 //! Slot groups: users, devices, channel information, member lists, conversations.
 //!
-//! [`SlotStateMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`] defines the format of commands in
-//! the raft log, and [`keys`] defines the format of the database keys.
+//! [`SlotStateMachine`] is the deterministic state of one group. [`read`] answers queries from its rows. [`command`]
+//! defines the format of commands in the raft log, and [`keys`] defines the format of the database keys.
 
 pub mod command;
 pub mod conversation;

@@ -1,8 +1,9 @@
 //! Hosts the node table on `node.sock` when systemd supervises the daemons (`systemd/wukongim.target`).
 //!
-//! [`members`] is the pure part: it decides which daemons are present, which may work, and how they share the work. This file adds clocks, files and
-//! streams. A daemon joins with a stream, and leaves when the stream ends. The epoch is durable before it is published. The last table is saved in
-//! the runtime folder, so that this process still knows the members after a restart.
+//! [`members`] is the pure part: it decides which daemons are present, which may work, and how they share the work.
+//! This file adds clocks, files and streams. A daemon joins with a stream, and leaves when the stream ends. The epoch
+//! is durable before it is published. The last table is saved in the runtime folder, so that this process still knows
+//! the members after a restart.
 //!
 //! Absent on purpose: all other functions of the supervisor. Processes are started and stopped by systemd.
 
@@ -77,10 +78,12 @@ impl std::fmt::Debug for TableServer {
 }
 
 impl TableServer {
-    /// Begins a new epoch and opens the socket. The caller must hold the lock of the data folder. `context`: this process and the configured slots.
+    /// Begins a new epoch and opens the socket. The caller must hold the lock of the data folder. `context`: this
+    /// process and the configured slots.
     pub fn open(context: &Context) -> Result<Self, HostError> {
         let epoch_file = EpochFile::in_data_dir(&context.config().data_path());
-        let first_epoch = epoch_file.advance().map_err(|source| HostError::Epoch { path: epoch_file.path().to_owned(), source })?;
+        let first_epoch =
+            epoch_file.advance().map_err(|source| HostError::Epoch { path: epoch_file.path().to_owned(), source })?;
         let path = context.runtime_dir().join(NODE_SOCKET);
         let listener = listen(&path).map_err(|source| HostError::Socket { path: path.clone(), source })?;
         Ok(Self { host: TableHost::new(context, epoch_file, first_epoch), context: context.clone(), listener, path })
@@ -180,11 +183,14 @@ struct TableHost {
 
 impl TableHost {
     fn new(context: &Context, epoch_file: EpochFile, first_epoch: u64) -> Arc<Self> {
-        let mut members = LocalMembers::new(context.config().cluster.node_id.into(), first_epoch, configured_slots(context.config()));
+        let mut members =
+            LocalMembers::new(context.config().cluster.node_id.into(), first_epoch, configured_slots(context.config()));
         let table_file = context.runtime_dir().join(TABLE_FILE);
         let last_table = fs::read(&table_file).ok().and_then(|bytes| pb::Table::decode(bytes.as_slice()).ok());
-        let restored = last_table.map_or(0, |table| members.restore(Duration::ZERO, table, |row| is_listening(&row.health_socket)));
-        let (health_socket, link_socket) = wk_lifecycle::Launch::socket_paths(context.instance(), context.runtime_dir());
+        let restored = last_table
+            .map_or(0, |table| members.restore(Duration::ZERO, table, |row| is_listening(&row.health_socket)));
+        let (health_socket, link_socket) =
+            wk_lifecycle::Launch::socket_paths(context.instance(), context.runtime_dir());
         members.add_host(
             Duration::ZERO,
             pb::JoinReport {
@@ -198,7 +204,15 @@ impl TableHost {
         );
         tracing::info!(epoch = first_epoch, restored, "hosting the node table");
         let (fingerprints, table_tx) = (context.config().fingerprints(), watch::channel(Arc::default()).0);
-        let state = State { members, fingerprints, epoch_file, saved_epoch: first_epoch, table_file, started: Instant::now(), table_tx };
+        let state = State {
+            members,
+            fingerprints,
+            epoch_file,
+            saved_epoch: first_epoch,
+            table_file,
+            started: Instant::now(),
+            table_tx,
+        };
         state.publish();
         Arc::new(Self { state: Mutex::new(state), changed: Notify::new() })
     }
@@ -305,7 +319,8 @@ impl State {
         }
     }
 
-    /// Removes the saved table when the whole node ends. If other daemons keep running, the file is kept for the next cluster daemon.
+    /// Removes the saved table when the whole node ends. If other daemons keep running, the file is kept for the next
+    /// cluster daemon.
     fn remove_table_if_last(&self) {
         if self.members.is_last_running(is_listening) {
             // The error is ignored: the file may not exist.
@@ -380,7 +395,8 @@ impl NodeTable for TableService {
     async fn report_stall(&self, request: Request<pb::StallReport>) -> Result<Response<pb::StallReply>, Status> {
         let report = request.into_inner();
         let name: InstanceName = report.instance.parse().map_err(|_| Status::invalid_argument("unknown instance"))?;
-        tracing::warn!(reporter = report.reporter, %name, stalled_ms = report.stalled_ms, "link without progress reported");
+        tracing::warn!(reporter = report.reporter, %name, stalled_ms = report.stalled_ms,
+            "link without progress reported");
         if let Some((pid, health_socket)) = self.host.begin_probe(name, report.incarnation) {
             let host = Arc::clone(&self.host);
             self.tasks.spawn(async move {
@@ -393,8 +409,8 @@ impl NodeTable for TableService {
 }
 
 impl TableHost {
-    /// Starts a health probe, and returns the pid and the health socket to probe. `None`: a probe is running already, or the report is about an
-    /// earlier process.
+    /// Starts a health probe, and returns the pid and the health socket to probe. `None`: a probe is running already,
+    /// or the report is about an earlier process.
     fn begin_probe(&self, name: InstanceName, incarnation: Incarnation) -> Option<(u32, PathBuf)> {
         self.lock().members.begin_probe(name, incarnation)
     }
@@ -414,6 +430,9 @@ mod tests {
         assert_eq!(status_text(&[], false), "ready");
         let waiting = status_text(&missing, false);
         assert!(waiting.ends_with("systemctl start wk-worker-channel@1 wk-api"), "{waiting}");
-        assert_eq!(status_text(&missing[1..], true), "ready without wk-plugin-host wk-api: systemctl start wk-plugin-host wk-api");
+        assert_eq!(
+            status_text(&missing[1..], true),
+            "ready without wk-plugin-host wk-api: systemctl start wk-plugin-host wk-api"
+        );
     }
 }

@@ -20,13 +20,14 @@ pub struct Settings {
     pub node: NodeId,
     /// Instance number of this gateway on its node. Part of connection ids.
     pub slot: u16,
-    /// Random id of this run of the gateway. The counter in connection ids starts at a value derived from it, so that ids of an earlier run are not
-    /// reused.
+    /// Random id of this run of the gateway. The counter in connection ids starts at a value derived from it, so that
+    /// ids of an earlier run are not reused.
     pub incarnation: Incarnation,
     /// Whether PROXY headers are accepted.
     pub proxy_mode: ProxyMode,
-    /// Peers that may send PROXY headers and `X-Forwarded-For`. If empty, all peers may, as in the original server (client.md §2.4). Addresses from
-    /// these headers are only displayed. The limit of connections per address uses the address of the socket.
+    /// Peers that may send PROXY headers and `X-Forwarded-For`. If empty, all peers may, as in the original server
+    /// (client.md §2.4). Addresses from these headers are only displayed. The limit of connections per address uses the
+    /// address of the socket.
     pub trusted_proxies: Arc<[Network]>,
     /// JSON-RPC is allowed.
     pub json_rpc_enabled: bool,
@@ -56,7 +57,8 @@ pub struct Settings {
     pub pending_sends_max: u32,
     /// Maximum total size of the unanswered SENDs of one connection. Unit: bytes.
     pub pending_send_bytes_max: u32,
-    /// Maximum size of the SENDs that are held back for one connection. At this size the connection is no longer read. Unit: bytes.
+    /// Maximum size of the SENDs that are held back for one connection. At this size the connection is no longer read.
+    /// Unit: bytes.
     pub parked_bytes_max: usize,
     /// Maximum unsent output of one connection. Unit: bytes.
     pub output_bytes_max: usize,
@@ -73,9 +75,14 @@ impl Settings {
     ///
     /// # Errors
     /// An entry of `proxyProtocol.trusted` is neither an address nor a network.
-    pub fn from_config(config: &wk_config::Config, slot: u16, incarnation: Incarnation) -> Result<Self, ParseNetworkError> {
+    pub fn from_config(
+        config: &wk_config::Config,
+        slot: u16,
+        incarnation: Incarnation,
+    ) -> Result<Self, ParseNetworkError> {
         let limits = &config.limits;
-        let trusted_proxies = config.proxy_protocol.trusted.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
+        let trusted_proxies =
+            config.proxy_protocol.trusted.iter().map(|text| text.parse()).collect::<Result<_, _>>()?;
         Ok(Self {
             reactor: config.gateway.reactor,
             node: NodeId(config.cluster.node_id),
@@ -162,7 +169,10 @@ mod tests {
             (from_config.handshake_timeout_ms, from_config.idle_timeout_ms)
         );
         assert_eq!((defaults.reactor, defaults.ping_after_ms), (from_config.reactor, from_config.ping_after_ms));
-        assert_eq!((defaults.parked_bytes_max, defaults.output_bytes_max), (from_config.parked_bytes_max, from_config.output_bytes_max));
+        assert_eq!(
+            (defaults.parked_bytes_max, defaults.output_bytes_max),
+            (from_config.parked_bytes_max, from_config.output_bytes_max)
+        );
         assert_eq!(defaults.output_total_bytes_max, from_config.output_total_bytes_max);
         assert_eq!(defaults.frame_bytes_max, from_config.frame_bytes_max);
     }

@@ -1,8 +1,8 @@
 //! `wk.gateway.v1.GatewayAdmin`: lists client connections for operators. A request names a sort order and a limit.
 //!
-//! Reactors have the traffic counters of connections, and hubs have their users. A request scans all connections in small batches. Between two
-//! batches, reactors serve their clients, so that no client notices the scan. From each batch, only the connections that can still be in the result
-//! are kept.
+//! Reactors have the traffic counters of connections, and hubs have their users. A request scans all connections in
+//! small batches. Between two batches, reactors serve their clients, so that no client notices the scan. From each
+//! batch, only the connections that can still be in the result are kept.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,8 +57,11 @@ impl ConnectionsService {
             {
                 let mut top = top.lock();
                 for stats in batch.stats {
-                    if let Some(session) =
-                        self.hubs.for_conn(stats.conn).session(stats.conn).filter(|session| matches_filter(&session.uid, request))
+                    if let Some(session) = self
+                        .hubs
+                        .for_conn(stats.conn)
+                        .session(stats.conn)
+                        .filter(|session| matches_filter(&session.uid, request))
                     {
                         top.insert(session, stats);
                     }
@@ -75,8 +78,9 @@ impl ConnectionsService {
         for chunk in found.chunks(INSPECT_BATCH_SLOTS) {
             {
                 let now_ms = monotonic_ms();
-                let row =
-                    |(rank, stats): &(u64, ConnStats)| Some(row(*rank, self.hubs.for_conn(stats.conn).session(stats.conn)?, stats, now_ms));
+                let row = |(rank, stats): &(u64, ConnStats)| {
+                    Some(row(*rank, self.hubs.for_conn(stats.conn).session(stats.conn)?, stats, now_ms))
+                };
                 rows.extend(chunk.iter().filter_map(row).take(limit - rows.len()));
             }
             yield_now().await;
@@ -98,7 +102,11 @@ impl GatewayAdmin for ConnectionsService {
         let connections = self.build_rows(top.into_inner().into_sorted(), limit).await;
         let (sends, deliveries) = (self.metrics.send.count.get(), self.metrics.recv.count.get());
         let traffic = Some(Traffic { incarnation: self.incarnation, sends, deliveries });
-        Ok(Response::new(ConnectionsReply { total: u32::try_from(self.shared.clients()).unwrap_or(u32::MAX), connections, traffic }))
+        Ok(Response::new(ConnectionsReply {
+            total: u32::try_from(self.shared.clients()).unwrap_or(u32::MAX),
+            connections,
+            traffic,
+        }))
     }
 }
 
@@ -114,8 +122,8 @@ struct TopConns {
     /// XORed with rank and connection id. `u64::MAX` reverses their order; 0 keeps it.
     order_mask: u64,
     capacity: usize,
-    /// Sorted by uid (empty unless the list is sorted by user), then by rank, then by connection id. If ranks are equal, the older connection comes
-    /// first. In descending order it comes last.
+    /// Sorted by uid (empty unless the list is sorted by user), then by rank, then by connection id. If ranks are
+    /// equal, the older connection comes first. In descending order it comes last.
     entries: BTreeMap<(Box<str>, u64, u64), ConnStats>,
 }
 
@@ -160,7 +168,8 @@ fn rank(sort: SortBy, session: &Session, stats: &ConnStats) -> u64 {
         SortBy::InPacketBytes => stats.traffic.received.packet_bytes,
         SortBy::OutPacketBytes => stats.traffic.sent.packet_bytes,
         SortBy::PendingBytes => stats.pending_bytes as u64,
-        // COMPAT: sorts by the time of the last received byte, so the connection that has been idle for longest comes first.
+        // COMPAT: sorts by the time of the last received byte, so the connection that has been idle for longest comes
+        // first.
         SortBy::Idle => stats.last_active_ms,
     }
 }

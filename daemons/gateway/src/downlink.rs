@@ -30,14 +30,17 @@ impl Preamble for SessionSnapshot {
     fn items(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
         let is_owner = |bucket| table.epoch == 0 || table.owner(pool, bucket) == Some(worker);
-        // A held bucket is one that is moving to another worker. Its sessions do not change during the move, so the next owner also gets them.
-        let is_next_owner = |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
+        // A held bucket is one that is moving to another worker. Its sessions do not change during the move, so the
+        // next owner also gets them.
+        let is_next_owner =
+            |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
         self.hubs.snapshot(self.pool, &|bucket| is_owner(bucket) || is_next_owner(bucket))
     }
 
     fn items_for_move(&self, worker: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let (table, pool) = (self.table.get(), Daemon::Worker(self.pool));
-        let is_next_owner = |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
+        let is_next_owner =
+            |bucket| table.is_bucket_held(pool, bucket) && table.next_owner(pool, bucket) == Some(worker);
         self.hubs.session_items(self.pool, &is_next_owner)
     }
 }
@@ -57,14 +60,16 @@ impl std::fmt::Debug for Downlink {
 impl Handler for Downlink {
     fn deliver(&self, peer: &Peer, items: Vec<Delivery>) {
         let settle = |item: Delivery| {
-            // Settle (acknowledge) the item at once. If this gateway crashes, its sockets are closed, so a replay of the item would be useless.
+            // Settle (acknowledge) the item at once. If this gateway crashes, its sockets are closed, so a replay of
+            // the item would be useless.
             peer.settle(item.position);
             (item.kind, item.body)
         };
         self.hubs.deliver(wk_rpc::clock::monotonic_ms(), peer.addr(), items.into_iter().map(settle));
     }
 
-    /// Only push workers are slowed down. Other workers send small responses, and their number is limited by the unanswered SENDs.
+    /// Only push workers are slowed down. Other workers send small responses, and their number is limited by the
+    /// unanswered SENDs.
     fn has_capacity(&self, peer: &Peer) -> bool {
         peer.instance().daemon != Daemon::Worker(Pool::Push) || self.hubs.has_capacity()
     }
@@ -74,8 +79,8 @@ impl Handler for Downlink {
     }
 }
 
-/// True when a CONNECT of a user in this bucket can be answered soon. That needs two workers: the user worker accepts or refuses the login, and the
-/// push worker must receive the session before the CONNACK is sent.
+/// True when a CONNECT of a user in this bucket can be answered soon. That needs two workers: the user worker accepts
+/// or refuses the login, and the push worker must receive the session before the CONNACK is sent.
 pub fn can_serve_logins(table: &Table, bucket: Bucket) -> bool {
     [Pool::User, Pool::Push].into_iter().all(|pool| {
         let row = table.owner(Daemon::Worker(pool), bucket).and_then(|owner| table.row(Daemon::Worker(pool), owner));
@@ -97,7 +102,11 @@ mod tests {
             state: (*state).into(),
             ..pb::Instance::default()
         };
-        let pool = |(daemon, _): &(Daemon, State)| pb::PoolSlots { daemon: daemon.to_string(), slots: vec![0], ..Default::default() };
+        let pool = |(daemon, _): &(Daemon, State)| pb::PoolSlots {
+            daemon: daemon.to_string(),
+            slots: vec![0],
+            ..Default::default()
+        };
         let (instances, pools) = (workers.iter().map(instance).collect(), workers.iter().map(pool).collect());
         Table::from(pb::Table { epoch: 1, node_id: 1, instances, pools, ..pb::Table::default() })
     }

@@ -1,4 +1,5 @@
-//! Runs while this node may not serve clients. Closes every client connection at once, so that clients try another address.
+//! Runs while this node may not serve clients. Closes every client connection at once, so that clients try another
+//! address.
 
 use std::net::TcpListener;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use wk_lifecycle::{Context, Exit, Failure, OrExit};
 /// Backoff after an accept error such as EMFILE, so that the loop does not spin.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Closes all incoming connections. Returns true when this node may serve clients, and false when the process must stop.
+/// Closes all incoming connections. Returns true when this node may serve clients, and false when the process must
+/// stop.
 pub(crate) async fn run(context: &Context) -> Result<bool, Failure> {
     let mut close_tasks = JoinSet::new();
     for name in ["tcp", "ws", "tls", "wss"] {

@@ -1,6 +1,6 @@
-//! A hub keeps the sessions and unanswered SENDs of one reactor. It turns events from connections into items (messages on a link) for workers, and
-//! items from workers into commands for the reactor. It has no thread of its own: the reactor calls it. It uses no sockets and never blocks.
-//! [`crate::hubs`] manages all hubs.
+//! A hub keeps the sessions and unanswered SENDs of one reactor. It turns events from connections into items (messages
+//! on a link) for workers, and items from workers into commands for the reactor. It has no thread of its own: the
+//! reactor calls it. It uses no sockets and never blocks. [`crate::hubs`] manages all hubs.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,7 +14,9 @@ use wk_types::{Bucket, ConnId, Pool, ProcessAddr, Reason};
 
 use crate::config::Settings;
 use crate::inflight::{InFlight, InFlightEntry};
-use crate::messages::{CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, SendEvent, SharedState, WorkerMessage};
+use crate::messages::{
+    CloseReason, Command, ConnLocation, Event, Login, MailboxMessage, SendEvent, SharedState, WorkerMessage,
+};
 use crate::metrics::Metrics;
 use crate::session::{LoginState, Session, SessionMap};
 use crate::uplink::Uplink;
@@ -48,11 +50,12 @@ pub struct Hub {
     /// Commands for the reactor.
     commands: Vec<Command>,
     encoder: Encoder,
-    /// Allocates the frames for clients. It is separate from `encoder`, because frames are freed soon, and items are kept until workers acknowledge
-    /// them.
+    /// Allocates the frames for clients. It is separate from `encoder`, because frames are freed soon, and items are
+    /// kept until workers acknowledge them.
     frame_encoder: Encoder,
     scratch: Vec<u8>,
-    /// RECVACKs collected since the last [`Hub::finish_round`], each with the push worker to send it to and the bucket of the uid.
+    /// RECVACKs collected since the last [`Hub::finish_round`], each with the push worker to send it to and the bucket
+    /// of the uid.
     receipts: Vec<(Option<ProcessAddr>, Bucket, Receipt)>,
     /// Responses to SUBs, by token. They wait until the push worker has received the subscription.
     pending_subacks: HashMap<u64, (ConnLocation, Bytes)>,
@@ -114,7 +117,8 @@ impl Hub {
         }
     }
 
-    /// Handles an entry of the mailbox. A message from a worker is turned into commands. A command is passed to the reactor unchanged.
+    /// Handles an entry of the mailbox. A message from a worker is turned into commands. A command is passed to the
+    /// reactor unchanged.
     pub fn on_mailbox_message(&mut self, message: MailboxMessage) {
         match message {
             MailboxMessage::Worker(message) => self.on_worker_message(message),
@@ -155,14 +159,16 @@ impl Hub {
         }
     }
 
-    /// Handles the confirmation that a push worker has received an item. `token` identifies a session or a SUB, which can now be answered.
+    /// Handles the confirmation that a push worker has received an item. `token` identifies a session or a SUB, which
+    /// can now be answered.
     pub fn on_item_received(&mut self, token: u64) {
         if !self.complete_sub(token) {
             self.open_session(ConnId(token));
         }
     }
 
-    /// Refuses an item that is in quarantine because two workers crashed on it. Does nothing if the item belongs to another hub.
+    /// Refuses an item that is in quarantine because two workers crashed on it. Does nothing if the item belongs to
+    /// another hub.
     pub fn on_poison(&mut self, item: &PoisonedItem) {
         match item.kind {
             Kind::Send => self.fail_send(item.token.cast_signed()),
@@ -178,8 +184,8 @@ impl Hub {
         }
     }
 
-    /// Encodes the sessions in these buckets as items for the workers of `pool`. The first list has the sessions with unanswered SENDs, the second
-    /// list has all others.
+    /// Encodes the sessions in these buckets as items for the workers of `pool`. The first list has the sessions with
+    /// unanswered SENDs, the second list has all others.
     #[must_use]
     pub fn session_items(&mut self, pool: Pool, includes: &dyn Fn(Bucket) -> bool) -> [Vec<SessionItem>; 2] {
         let with_pending_sends: HashSet<ConnId> = self.in_flight.conns().collect();
@@ -188,7 +194,9 @@ impl Hub {
             let [urgent, others] = &mut lists;
             let items = if with_pending_sends.contains(&session.location.conn) { urgent } else { others };
             items.push((Kind::SessionUp, session.bucket, self.encoder.encode(&session.to_item())));
-            for channel_id in session.channels.iter().filter(|_| pool == Pool::Push).flat_map(|channels| channels.iter()) {
+            for channel_id in
+                session.channels.iter().filter(|_| pool == Pool::Push).flat_map(|channels| channels.iter())
+            {
                 let body = self.encoder.encode(&item::Subscription { conn: session.location.conn, channel_id });
                 items.push((Kind::Subscribe, session.bucket, body));
             }
@@ -210,7 +218,8 @@ impl Hub {
         self.in_flight.next_due_ms()
     }
 
-    /// Ends a round of the hub. Moves the commands for the reactor into `commands`, which must be empty. Returns true if the links must be flushed.
+    /// Ends a round of the hub. Moves the commands for the reactor into `commands`, which must be empty. Returns true
+    /// if the links must be flushed.
     pub fn finish_round(&mut self, commands: &mut Vec<Command>) -> bool {
         debug_assert!(commands.is_empty(), "what came before has been taken");
         self.flush_receipts();
@@ -234,7 +243,9 @@ impl Hub {
         let logins = self
             .sessions
             .values()
-            .filter(|session| matches!(session.state, LoginState::Authenticating { .. } | LoginState::Registering { .. }))
+            .filter(|session| {
+                matches!(session.state, LoginState::Authenticating { .. } | LoginState::Registering { .. })
+            })
             .count();
         self.in_flight.pending_count() + logins as u64
     }
@@ -274,16 +285,22 @@ impl Hub {
         trace::record(Step::Accepted, send.message_id);
         let token = send.message_id.cast_unsigned();
         let ticket = self.send_to_user_worker(send.bucket, Kind::Send, send.pending.body.clone(), token);
-        self.in_flight.insert(send.message_id, InFlightEntry { pending: send.pending, ticket, responded: false }, send.accepted_ms);
+        self.in_flight.insert(
+            send.message_id,
+            InFlightEntry { pending: send.pending, ticket, responded: false },
+            send.accepted_ms,
+        );
     }
 
     fn on_closed(&mut self, conn: ConnId) {
         let Some(session) = self.sessions.remove(&conn) else { return };
-        // Send pending RECVACKs first. Otherwise the push worker would treat the acknowledged messages as not delivered.
+        // Send pending RECVACKs first. Otherwise the push worker would treat the acknowledged messages as not
+        // delivered.
         self.flush_receipts();
         if session.is_authenticated() {
             self.metrics.sessions.dec();
-            let body = self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
+            let body =
+                self.encoder.encode(&item::ConnClosed { conn, uid: &session.uid, device_flag: session.device_flag });
             self.send_to_push_worker(session.bucket, Kind::SessionDown, body, 0);
         }
         if matches!(session.state, LoginState::Refused) {
@@ -302,15 +319,23 @@ impl Hub {
             match group {
                 [(Some(_), bucket, _), ..] => {
                     self.scratch.clear();
-                    group.iter().for_each(|(.., receipt)| self.scratch.extend_from_slice(receipt.to_bytes().as_flattened()));
+                    group
+                        .iter()
+                        .for_each(|(.., receipt)| self.scratch.extend_from_slice(receipt.to_bytes().as_flattened()));
                     let body = self.encoder.copy(&self.scratch);
                     self.send_to_push_worker(*bucket, Kind::Receipts, body, 0);
                 }
-                // UNTIL 0.4: remove this loop. It sends RECVACKs one by one, for push workers of an earlier release. It also runs if the bucket has
-                // no push worker, but then no worker needs the RECVACKs.
+                // UNTIL 0.4: remove this loop. It sends RECVACKs one by one, for push workers of an earlier release. It
+                // also runs if the bucket has no push worker, but then no worker needs the RECVACKs.
                 _ => {
                     for (_, bucket, Receipt { conn, message_id, message_seq }) in group {
-                        let ack = item::Recvack { conn: *conn, message_id: *message_id, message_seq: *message_seq, flags: 0, uid: "" };
+                        let ack = item::Recvack {
+                            conn: *conn,
+                            message_id: *message_id,
+                            message_seq: *message_seq,
+                            flags: 0,
+                            uid: "",
+                        };
                         let body = self.encoder.encode(&ack);
                         self.send_to_push_worker(*bucket, Kind::Recvack, body, 0);
                     }
@@ -323,13 +348,16 @@ impl Hub {
 
     fn send_to_user_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) -> Option<Ticket> {
         self.needs_flush = true;
-        self.uplink.as_ref().and_then(|uplink| uplink.send_to_user_worker(bucket, kind, body, Keep::UntilSettled, token))
+        self.uplink
+            .as_ref()
+            .and_then(|uplink| uplink.send_to_user_worker(bucket, kind, body, Keep::UntilSettled, token))
     }
 
     fn send_to_push_worker(&mut self, bucket: Bucket, kind: Kind, body: Bytes, token: u64) {
         self.needs_flush = true;
         if let Some(uplink) = &self.uplink {
-            // If the item has a token, the response to the client waits until the worker confirms that it has received the item.
+            // If the item has a token, the response to the client waits until the worker confirms that it has received
+            // the item.
             let keep = if token == 0 { Keep::UntilReceived } else { Keep::UntilConfirmed };
             uplink.send_to_push_worker(bucket, kind, body, keep, token);
         }

@@ -1,11 +1,12 @@
 //! The hubs of all reactors, and their interface to the main thread, which runs the links to the workers.
 //!
-//! Each reactor calls its own hub, so there is no thread or lock that every message has to pass. This module only routes each message from a worker
-//! to the reactor that has the connection. The main thread accesses the hubs for work that concerns all connections: snapshots for new workers,
-//! connection lists, and drains. So each hub has a lock, which its reactor holds while it runs the hub.
+//! Each reactor calls its own hub, so there is no thread or lock that every message has to pass. This module only
+//! routes each message from a worker to the reactor that has the connection. The main thread accesses the hubs for work
+//! that concerns all connections: snapshots for new workers, connection lists, and drains. So each hub has a lock,
+//! which its reactor holds while it runs the hub.
 //!
-//! INVARIANT: a hub holds its lock while it changes a session and queues the item that reports the change. So a new worker learns of every change:
-//! either from the snapshot, or from an item after the snapshot.
+//! INVARIANT: a hub holds its lock while it changes a session and queues the item that reports the change. So a new
+//! worker learns of every change: either from the snapshot, or from an item after the snapshot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -20,7 +21,9 @@ use wk_types::{Bucket, ConnId, Pool, ProcessAddr};
 
 use crate::hub::{Hub, HubDeps, SessionItem};
 use crate::limits::MAILBOX_BYTES_MAX;
-use crate::messages::{Command, Event, EventHandler, Mailbox, MailboxMessage, MemoryBudget, SharedState, WorkerMessage};
+use crate::messages::{
+    Command, Event, EventHandler, Mailbox, MailboxMessage, MemoryBudget, SharedState, WorkerMessage,
+};
 use crate::metrics::Metrics;
 use crate::router::ReactorRouter;
 use crate::uplink::Uplink;
@@ -137,8 +140,8 @@ impl Hubs {
         routed
     }
 
-    /// False while the mailboxes of the reactors hold too much output. The links from push workers are then not read. This cannot deadlock, because
-    /// reactors never wait for a worker.
+    /// False while the mailboxes of the reactors hold too much output. The links from push workers are then not read.
+    /// This cannot deadlock, because reactors never wait for a worker.
     #[must_use]
     pub fn has_capacity(&self) -> bool {
         self.mailbox_budget.get() < MAILBOX_BYTES_MAX
@@ -205,13 +208,15 @@ impl Hubs {
         self.mailboxes().iter().for_each(|reactor| reactor.post_one(command()));
     }
 
-    /// Returns the snapshot for a worker that has just started: the sessions in the buckets that it owns. Sessions with unanswered SENDs come first.
+    /// Returns the snapshot for a worker that has just started: the sessions in the buckets that it owns. Sessions with
+    /// unanswered SENDs come first.
     pub fn snapshot(&self, pool: Pool, is_owned: &dyn Fn(Bucket) -> bool) -> Vec<SessionItem> {
         let marker = |kind| std::iter::once((kind, Bucket::default(), Bytes::new()));
         marker(Kind::SnapshotBegin).chain(self.session_items(pool, is_owned)).chain(marker(Kind::SnapshotEnd)).collect()
     }
 
-    /// Encodes the sessions in these buckets as items for the workers of `pool`. Sessions with unanswered SENDs come first.
+    /// Encodes the sessions in these buckets as items for the workers of `pool`. Sessions with unanswered SENDs come
+    /// first.
     #[must_use]
     pub fn session_items(&self, pool: Pool, includes: &dyn Fn(Bucket) -> bool) -> Vec<SessionItem> {
         let (mut all, mut others) = (Vec::new(), Vec::new());
@@ -239,7 +244,8 @@ impl Hubs {
         self.shared.hold_sends.load(Ordering::Relaxed)
     }
 
-    /// Does the work of the main thread: resumes SENDs when the links have capacity again, and handles the messages for reactors that have ended.
+    /// Does the work of the main thread: resumes SENDs when the links have capacity again, and handles the messages for
+    /// reactors that have ended.
     pub fn maintain(&self, now_ms: u64) {
         if self.is_holding() && !self.uplink.get().is_some_and(|uplink| uplink.is_congested()) {
             self.shared.hold_sends.store(false, Ordering::Relaxed);

@@ -1,6 +1,8 @@
-//! Table of the SENDs that were passed to a worker and are not answered yet, by message id. Does no I/O: the caller passes the time.
+//! Table of the SENDs that were passed to a worker and are not answered yet, by message id. Does no I/O: the caller
+//! passes the time.
 //!
-//! The link to the worker keeps each SEND in its *ring* (a replay buffer) until the SEND is *settled*, which means that it need not be sent again.
+//! The link to the worker keeps each SEND in its *ring* (a replay buffer) until the SEND is *settled*, which means that
+//! it need not be sent again.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
@@ -20,7 +22,8 @@ use crate::session::IdHasher;
 pub struct InFlightEntry {
     /// The fields `id` and `body` are emptied when the SEND is answered.
     pub pending: PendingSend,
-    /// Position of the SEND in the link's ring. `None` if its bucket was moving to another worker, or if the ring has already dropped it.
+    /// Position of the SEND in the link's ring. `None` if its bucket was moving to another worker, or if the ring has
+    /// already dropped it.
     pub ticket: Option<Ticket>,
     /// True if the client already has a response. The entry then stays only until the ring drops the SEND.
     pub responded: bool,
@@ -28,7 +31,11 @@ pub struct InFlightEntry {
 
 impl InFlightEntry {
     fn pack(&self, message_id: MessageId, due_ms: u64) -> pb::SendState {
-        let Self { pending: PendingSend { location, client_seq, flags, id, size_bytes, accepted_us, body }, ticket, responded } = self;
+        let Self {
+            pending: PendingSend { location, client_seq, flags, id, size_bytes, accepted_us, body },
+            ticket,
+            responded,
+        } = self;
         pb::SendState {
             message_id,
             conn: location.conn.0,
@@ -69,7 +76,8 @@ impl InFlightEntry {
             None => None,
         };
         let flags = Flags::from_byte(u8::try_from(flags).ok()?);
-        let pending = PendingSend { location: locate(ConnId(conn)), client_seq, flags, id, size_bytes, accepted_us, body };
+        let pending =
+            PendingSend { location: locate(ConnId(conn)), client_seq, flags, id, size_bytes, accepted_us, body };
         Some(Self { pending, ticket, responded })
     }
 }
@@ -89,7 +97,8 @@ pub enum AckOutcome {
 #[derive(Debug, Default)]
 pub struct InFlight {
     entries: HashMap<MessageId, InFlightEntry, BuildHasherDefault<IdHasher>>,
-    /// Deadlines, in the order in which the SENDs were accepted. It may still contain answered SENDs, which are skipped.
+    /// Deadlines, in the order in which the SENDs were accepted. It may still contain answered SENDs, which are
+    /// skipped.
     deadlines: VecDeque<(u64, MessageId)>,
     pending_count: u64,
 }
@@ -132,7 +141,8 @@ impl InFlight {
     pub fn mark_settled(&mut self, id: MessageId) {
         match self.entries.get_mut(&id) {
             Some(entry) if entry.responded => drop(self.entries.remove(&id)),
-            // The SENDACK comes over another link and may arrive later. If it never arrives, the gateway answers at the deadline.
+            // The SENDACK comes over another link and may arrive later. If it never arrives, the gateway answers at the
+            // deadline.
             Some(entry) => entry.ticket = None,
             None => {}
         }
@@ -152,12 +162,14 @@ impl InFlight {
         }
     }
 
-    /// Marks a SEND as answered by the gateway, and returns the data for the response. `None`: it is unknown or already answered.
+    /// Marks a SEND as answered by the gateway, and returns the data for the response. `None`: it is unknown or already
+    /// answered.
     pub fn mark_responded(&mut self, id: MessageId) -> Option<PendingSend> {
         let entry = self.entries.get_mut(&id).filter(|e| !e.responded)?;
         entry.responded = true;
         self.pending_count -= 1;
-        let pending = PendingSend { id: entry.pending.id.take(), body: std::mem::take(&mut entry.pending.body), ..entry.pending };
+        let pending =
+            PendingSend { id: entry.pending.id.take(), body: std::mem::take(&mut entry.pending.body), ..entry.pending };
         if entry.ticket.is_none() {
             self.entries.remove(&id);
         }
@@ -228,8 +240,15 @@ mod tests {
 
     fn entry(position: u64) -> InFlightEntry {
         let location = ConnLocation { conn: ConnId(1), slot: 0, reactor: 0 };
-        let pending =
-            PendingSend { location, client_seq: 7, flags: Flags::NONE, id: None, size_bytes: 10, accepted_us: 0, body: "x".into() };
+        let pending = PendingSend {
+            location,
+            client_seq: 7,
+            flags: Flags::NONE,
+            id: None,
+            size_bytes: 10,
+            accepted_us: 0,
+            body: "x".into(),
+        };
         InFlightEntry { pending, ticket: Some(Ticket { raw_addr: 0, position }), responded: false }
     }
 
@@ -282,7 +301,8 @@ mod tests {
                     2 => table.mark_settled(id),
                     3 => {
                         let before = table;
-                        table = InFlight::unpack(before.pack(), |conn| ConnLocation { conn, slot: 0, reactor: 0 }).unwrap();
+                        table = InFlight::unpack(before.pack(), |conn| ConnLocation { conn, slot: 0, reactor: 0 })
+                            .unwrap();
                         prop_assert_eq!(table.len(), before.len());
                     }
                     _ => {
@@ -292,7 +312,8 @@ mod tests {
                         }
                     }
                 }
-                prop_assert_eq!(table.pending_count(), sent.iter().filter(|id| !responded.contains_key(*id)).count() as u64);
+                prop_assert_eq!(table.pending_count(),
+                    sent.iter().filter(|id| !responded.contains_key(*id)).count() as u64);
             }
             prop_assert!(sent.iter().all(|id| responded.get(id) == Some(&1)));
             prop_assert!(table.is_empty());

@@ -7,37 +7,39 @@ use wk_wire::limits::JSON_BYTES_MAX;
 
 /// Maximum number of unanswered SENDs of one connection. Why: `docs/links-and-moves.md` §6.
 pub const PENDING_SENDS_MAX: u32 = 64;
-/// Maximum total size of the unanswered SENDs of one connection. A single SEND may be larger: it waits until all earlier ones are answered.
-/// Unit: bytes.
+/// Maximum total size of the unanswered SENDs of one connection. A single SEND may be larger: it waits until all
+/// earlier ones are answered. Unit: bytes.
 pub const PENDING_SEND_BYTES_MAX: u32 = 256 << 10;
-/// Upper limit for the counter of unacknowledged RECVs of one connection. A RECVACK is dropped when this counter is 0. The push worker tracks fewer
-/// RECVs than this limit, so it gets every RECVACK that it waits for.
+/// Upper limit for the counter of unacknowledged RECVs of one connection. A RECVACK is dropped when this counter is 0.
+/// The push worker tracks fewer RECVs than this limit, so it gets every RECVACK that it waits for.
 pub const UNACKED_RECVS_MAX: u16 = 16_384;
 /// Maximum number of unanswered SUBs of one connection. Further SUBs are refused.
 pub const PENDING_SUBS_MAX: u16 = 1024;
 /// Maximum number of data channels to which one connection may subscribe.
 pub const SUBSCRIPTIONS_MAX: usize = 1024;
-/// Maximum size of the frames that are held back because of [`PENDING_SENDS_MAX`] or [`PENDING_SEND_BYTES_MAX`]. At this size the connection is no longer
-/// read. Unit: bytes.
+/// Maximum size of the frames that are held back because of [`PENDING_SENDS_MAX`] or [`PENDING_SEND_BYTES_MAX`]. At
+/// this size the connection is no longer read. Unit: bytes.
 pub const PARKED_BYTES_MAX: usize = 1 << 20;
-/// Maximum size of the frames that are held back between CONNECT and CONNACK. At this size the connection is no longer read. Unit: bytes. Source:
-/// client.md §8.2.
+/// Maximum size of the frames that are held back between CONNECT and CONNACK. At this size the connection is no longer
+/// read. Unit: bytes. Source: client.md §8.2.
 pub const PARKED_BEFORE_LOGIN_BYTES_MAX: usize = 64 << 10;
 /// Maximum unparsed input of one connection. Above it, the connection is closed. Unit: bytes. Source: client.md §13.
 pub const INPUT_BYTES_MAX: usize = 16 << 20;
 /// Maximum unparsed JSON-RPC input of one connection: room for the largest text and some white space. Unit: bytes.
 pub const JSON_INPUT_BYTES_MAX: usize = JSON_BYTES_MAX + (4 << 10);
-/// Maximum unparsed input before the CONNECT is complete. It is small, because a CONNECT has only ids, a key and a token. Above it, the connection is
-/// closed. Unit: bytes.
+/// Maximum unparsed input before the CONNECT is complete. It is small, because a CONNECT has only ids, a key and a
+/// token. Above it, the connection is closed. Unit: bytes.
 pub const CONNECT_BYTES_MAX: usize = 16 << 10;
-/// Maximum buffered input of all connections together. Above it, connections that buffer more than [`INPUT_EVICT_THRESHOLD_BYTES`] are closed, starting
-/// with the one that has been idle for longest. Unit: bytes.
+/// Maximum buffered input of all connections together. Above it, connections that buffer more than
+/// [`INPUT_EVICT_THRESHOLD_BYTES`] are closed, starting with the one that has been idle for longest. Unit: bytes.
 pub const INPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
-/// When [`INPUT_TOTAL_BYTES_MAX`] is exceeded, connections that buffer at most this much input stay open. Most messages are smaller. Unit: bytes.
+/// When [`INPUT_TOTAL_BYTES_MAX`] is exceeded, connections that buffer at most this much input stay open. Most messages
+/// are smaller. Unit: bytes.
 pub const INPUT_EVICT_THRESHOLD_BYTES: usize = 4 << 10;
 /// Maximum size of an incomplete TLS record or handshake message. Above it, the connection is closed. Unit: bytes.
 pub const TLS_INPUT_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of TLS handshake steps in one round of a reactor. With an RSA key, a step blocks the reactor for up to a millisecond.
+/// Maximum number of TLS handshake steps in one round of a reactor. With an RSA key, a step blocks the reactor for up
+/// to a millisecond.
 pub const HANDSHAKES_PER_ROUND: u32 = 8;
 /// Maximum size of the headers of a WebSocket upgrade. Unit: bytes. Source: client.md §2.3.
 pub const UPGRADE_BYTES_MAX: usize = 8 << 10;
@@ -47,19 +49,24 @@ pub const UPGRADE_HEADERS_MAX: usize = 64;
 pub const WS_MESSAGE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum unsent output of one connection. Above it, the connection is closed. Unit: bytes. Source: client.md §13.
 pub const OUTPUT_BYTES_MAX: usize = 8 << 20;
-/// Maximum unsent output of all connections together. Above it, connections with more than [`OUTPUT_EVICT_THRESHOLD_BYTES`] are closed, starting with the
-/// one whose client has not read for longest. Unit: bytes.
+/// Maximum unsent output of all connections together. Above it, connections with more than
+/// [`OUTPUT_EVICT_THRESHOLD_BYTES`] are closed, starting with the one whose client has not read for longest. Unit:
+/// bytes.
 pub const OUTPUT_TOTAL_BYTES_MAX: u64 = 256 << 20;
-/// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, connections with at most this much unsent output stay open. Unit: bytes.
+/// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, connections with at most this much unsent output stay open. Unit:
+/// bytes.
 pub const OUTPUT_EVICT_THRESHOLD_BYTES: usize = 64 << 10;
-/// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, clients that have read some output within this time stay connected. Unit: ms.
+/// When [`OUTPUT_TOTAL_BYTES_MAX`] is exceeded, clients that have read some output within this time stay connected.
+/// Unit: ms.
 pub const OUTPUT_EVICT_GRACE_MS: u64 = 1_000;
-/// If a reactor has found no client to disconnect for [`OUTPUT_TOTAL_BYTES_MAX`], it searches again only after this time. Unit: ms.
+/// If a reactor has found no client to disconnect for [`OUTPUT_TOTAL_BYTES_MAX`], it searches again only after this
+/// time. Unit: ms.
 pub const OUTPUT_EVICT_RETRY_MS: u64 = 100;
 /// A connection is closed if output is waiting and the client reads nothing for this time.
 pub const OUTPUT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum size of the worker messages in the mailboxes of all reactors. Above it, the links from push workers are not read. Unit: bytes.
+/// Maximum size of the worker messages in the mailboxes of all reactors. Above it, the links from push workers are not
+/// read. Unit: bytes.
 pub const MAILBOX_BYTES_MAX: u64 = 4 << 20;
 
 /// Output buffers up to this capacity are reused. Unit: bytes.
@@ -76,26 +83,31 @@ pub const RECEIVE_BUFFERS: u16 = 2048;
 /// Size of a receive buffer. Unit: bytes.
 pub const RECEIVE_BUFFER_BYTES: usize = 2048;
 const _: () = assert!(RECEIVE_BUFFERS as usize * RECEIVE_BUFFER_BYTES == 4 << 20, "the pool is 4 MiB");
-/// Memory of one io_uring. A submission entry needs 64 bytes and an index of 4 bytes. A completion entry and an entry of the buffer ring need 16
-/// bytes each. Each of these three rings needs one more page for its header.
-const RING_BYTES: u64 = RING_ENTRIES as u64 * (64 + 4) + RING_COMPLETIONS as u64 * 16 + RECEIVE_BUFFERS as u64 * 16 + (3 << 12);
-const _: () = assert!(RING_BYTES <= RING_LOCKED_BYTES_MAX, "`wksupervisor check` compares the limit with what rings lock");
+/// Memory of one io_uring. A submission entry needs 64 bytes and an index of 4 bytes. A completion entry and an entry
+/// of the buffer ring need 16 bytes each. Each of these three rings needs one more page for its header.
+const RING_BYTES: u64 =
+    RING_ENTRIES as u64 * (64 + 4) + RING_COMPLETIONS as u64 * 16 + RECEIVE_BUFFERS as u64 * 16 + (3 << 12);
+const _: () =
+    assert!(RING_BYTES <= RING_LOCKED_BYTES_MAX, "`wksupervisor check` compares the limit with what rings lock");
 
-/// Until its CONNECT is complete, a connection is closed if the client sends nothing for this time. Source: client.md §8.1.
+/// Until its CONNECT is complete, a connection is closed if the client sends nothing for this time. Source:
+/// client.md §8.1.
 pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the CONNACK once the CONNECT is complete, counted from the last received bytes.
 pub const LOGIN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Total timeout from accept to CONNACK. Received bytes do not extend it.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// While no worker is available for the user, the two timeouts above are extended, up to this time after accept. Why: `docs/links-and-moves.md` §6.
+/// While no worker is available for the user, the two timeouts above are extended, up to this time after accept. Why:
+/// `docs/links-and-moves.md` §6.
 pub const NO_WORKER_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a half-close, input is read and discarded until the stream ends, but at most for this time. Why: `docs/supervisor.md` §5.
+/// After a half-close, input is read and discarded until the stream ends, but at most for this time. Why:
+/// `docs/supervisor.md` §5.
 pub const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Backoff before accepting again after an error that is likely to repeat (EMFILE, ENFILE, ENOMEM).
 pub const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
-/// A WebSocket client gets a PING after it has sent nothing for this time. Proxies close connections that are idle for 50 s (the usual HAProxy
-/// settings) or 60 s (nginx, cloud load balancers). The PING and its PONG cause traffic in both directions. Must not be longer than one revolution of
-/// the timing wheel.
+/// A WebSocket client gets a PING after it has sent nothing for this time. Proxies close connections that are idle for
+/// 50 s (the usual HAProxy settings) or 60 s (nginx, cloud load balancers). The PING and its PONG cause traffic in both
+/// directions. Must not be longer than one revolution of the timing wheel.
 pub const PING_AFTER: Duration = Duration::from_secs(30);
 /// Resolution of a reactor's timers.
 pub const TIMER_TICK: Duration = Duration::from_millis(64);
@@ -103,29 +115,34 @@ pub const TIMER_TICK: Duration = Duration::from_millis(64);
 pub const PROCESS_PAUSE_MS_MIN: u64 = 1_000;
 /// Interval at which the gateway checks whether a full link has capacity again.
 pub const CONGESTION_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the response to it.
+/// When the gateway stops, connected clients have this time to send their CONNECT. The gateway then waits for the
+/// response to it.
 pub const QUIESCE_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// When the gateway stops, it closes connections that have sent nothing within this time after accept. The time allows for one round trip.
+/// When the gateway stops, it closes connections that have sent nothing within this time after accept. The time allows
+/// for one round trip.
 pub const QUIESCE_SILENCE_TIMEOUT: Duration = Duration::from_millis(500);
-/// When the gateway stops, it closes its connections once every SEND is answered and the workers have sent nothing for this time.
+/// When the gateway stops, it closes its connections once every SEND is answered and the workers have sent nothing for
+/// this time.
 pub const QUIET_BEFORE_CLOSE: Duration = Duration::from_millis(100);
 /// Longest time that a drain waits for the workers to acknowledge the reports of closed connections.
 pub const DRAIN_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Timeout for the reactors to stop in a *reexec*, in which a new gateway program replaces this one in the same process. No client is served during
-/// this time.
+/// Timeout for the reactors to stop in a *reexec*, in which a new gateway program replaces this one in the same
+/// process. No client is served during this time.
 pub const FREEZE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that TLS handshakes in progress get to finish before a reexec. Clients that need longer must reconnect. New handshakes are delayed during
-/// this time, so it must be shorter than [`FIRST_BYTES_TIMEOUT`].
+/// Time that TLS handshakes in progress get to finish before a reexec. Clients that need longer must reconnect. New
+/// handshakes are delayed during this time, so it must be shorter than [`FIRST_BYTES_TIMEOUT`].
 pub const REEXEC_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A reexec is retried for this time after temporary failures, such as buckets that are moving or an overloaded machine.
+/// A reexec is retried for this time after temporary failures, such as buckets that are moving or an overloaded
+/// machine.
 pub const REEXEC_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between two attempts of a reexec.
 pub const REEXEC_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Maximum size of the buffered and in-flight data in a handover. For a moment this data is in memory twice: the original and the
-/// serialized copy. Unit: bytes.
+/// Maximum size of the buffered and in-flight data in a handover. For a moment this data is in memory twice: the
+/// original and the serialized copy. Unit: bytes.
 pub const HANDOVER_BYTES_MAX: usize = 64 << 20;
-/// Estimated size of a serialized session, for the check of [`HANDOVER_BYTES_MAX`]. Few sessions are larger. Unit: bytes.
+/// Estimated size of a serialized session, for the check of [`HANDOVER_BYTES_MAX`]. Few sessions are larger. Unit:
+/// bytes.
 pub const HANDOVER_SESSION_BYTES: usize = 512;
 /// After a reexec, the kernel needs up to this time to free the locked memory of the previous program's io_uring rings.
 pub const RING_RETRY_TIMEOUT: Duration = Duration::from_millis(300);
@@ -135,15 +152,20 @@ pub const LINK_ITEMS_MAX: usize = 65_536;
 /// Maximum size of the unacknowledged items on the link to one worker. Unit: bytes.
 pub const LINK_BYTES_MAX: usize = 64 << 20;
 
-/// Batch size for scanning connections when an operator lists them. It is small, so that the scan does not delay clients.
+/// Batch size for scanning connections when an operator lists them. It is small, so that the scan does not delay
+/// clients.
 pub const INSPECT_BATCH_SLOTS: usize = 1000;
 /// Number of extra connections that a scan collects, to replace those that end before the list is complete.
 pub const LIST_SPARE_CONNS: usize = 1000;
 /// Maximum number of connections in one list. Even with the longest uids, the list fits into one gRPC message.
 pub const LISTED_CONNS_MAX: u32 = 10_000;
 
-const _: () =
-    assert!(REEXEC_HANDSHAKE_TIMEOUT.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(), "a client that waits is not taken for a silent one");
+const _: () = assert!(
+    REEXEC_HANDSHAKE_TIMEOUT.as_millis() < FIRST_BYTES_TIMEOUT.as_millis(),
+    "a client that waits is not taken for a silent one"
+);
 const _: () = assert!(PARKED_BYTES_MAX >= FRAME_BODY_BYTES_MAX, "one frame of the largest size can wait");
-const _: () = assert!(OUTPUT_BYTES_MAX > FRAME_BODY_BYTES_MAX * 2, "a frame of the largest size fits the output, as JSON too");
-const _: () = assert!(INPUT_BYTES_MAX > FRAME_BODY_BYTES_MAX * 2, "a frame or JSON text of the largest size fits the input");
+const _: () =
+    assert!(OUTPUT_BYTES_MAX > FRAME_BODY_BYTES_MAX * 2, "a frame of the largest size fits the output, as JSON too");
+const _: () =
+    assert!(INPUT_BYTES_MAX > FRAME_BODY_BYTES_MAX * 2, "a frame or JSON text of the largest size fits the input");

@@ -1,8 +1,9 @@
 //! Messages between reactors and hubs, and the queues that other threads fill for a reactor.
 //!
-//! Each reactor calls its own hub ([`EventHandler`]). Other threads collect their messages for a reactor, such as items from workers, and post them
-//! as one batch. They wake the reactor only if it is sleeping. The queue of a reactor is unbounded, but its content is limited indirectly: responses by
-//! the limit of unanswered SENDs, and RECVs by the output budget ([`MemoryBudget`]).
+//! Each reactor calls its own hub ([`EventHandler`]). Other threads collect their messages for a reactor, such as items
+//! from workers, and post them as one batch. They wake the reactor only if it is sleeping. The queue of a reactor is
+//! unbounded, but its content is limited indirectly: responses by the limit of unanswered SENDs, and RECVs by the
+//! output budget ([`MemoryBudget`]).
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -105,7 +106,8 @@ pub struct PendingSend {
     pub flags: Flags,
     /// JSON-RPC: id of the request.
     pub id: Option<Box<Id>>,
-    /// Size of the SEND. It counts against the connection's limit for unanswered SENDs until [`Command::Sendack`]. Unit: bytes.
+    /// Size of the SEND. It counts against the connection's limit for unanswered SENDs until [`Command::Sendack`].
+    /// Unit: bytes.
     pub size_bytes: u32,
     /// Time when the gateway accepted the SEND, for the latency metric. Unit: monotonic µs.
     pub accepted_us: u64,
@@ -202,10 +204,18 @@ impl CloseReason {
         Self::InputBudget,
     ];
 
-    /// True when the gateway sends a WebSocket CLOSE or a TLS `close_notify` before it closes the socket. False if the client is gone or does not
-    /// read, or if a panic or a TLS error may have corrupted the output.
+    /// True when the gateway sends a WebSocket CLOSE or a TLS `close_notify` before it closes the socket. False if the
+    /// client is gone or does not read, or if a panic or a TLS error may have corrupted the output.
     pub fn is_graceful(self) -> bool {
-        !matches!(self, Self::PeerClosed | Self::OutputFull | Self::OutputBudget | Self::OutputStalled | Self::Panicked | Self::TlsError)
+        !matches!(
+            self,
+            Self::PeerClosed
+                | Self::OutputFull
+                | Self::OutputBudget
+                | Self::OutputStalled
+                | Self::Panicked
+                | Self::TlsError
+        )
     }
 
     /// Index into [`CloseReason::NAMES`].
@@ -216,8 +226,9 @@ impl CloseReason {
 
 /// Handles the events of reactors. Implemented by their hubs, and by tests.
 pub trait EventHandler: std::fmt::Debug + Send + Sync {
-    /// Runs one round of the hub, on the thread of its reactor. Drains `events` and `messages`. Puts the commands for the reactor into `commands`,
-    /// which must be empty. Returns the time by which the hub must be called again. Unit: monotonic ms.
+    /// Runs one round of the hub, on the thread of its reactor. Drains `events` and `messages`. Puts the commands for
+    /// the reactor into `commands`, which must be empty. Returns the time by which the hub must be called again. Unit:
+    /// monotonic ms.
     fn run_round(
         &self,
         reactor: u16,
@@ -239,7 +250,8 @@ pub enum Event {
     Sub(Box<SubEvent>),
     /// A RECVACK, with the bucket of the uid.
     Recvack(Bucket, Receipt),
-    /// A connection has ended. Reported only after an [`Event::Login`], and always as the connection's last event. Its socket may still be open.
+    /// A connection has ended. Reported only after an [`Event::Login`], and always as the connection's last event. Its
+    /// socket may still be open.
     Closed(ConnLocation, CloseReason),
     /// This reactor has stopped accepting connections.
     AcceptStopped(u16),
@@ -314,10 +326,11 @@ pub enum Command {
     StopAccept,
     /// Take over an accepted socket from the main reactor.
     Adopt(OwnedFd, Transport),
-    /// Response to a login. If the flag is true, the client is logged in once these bytes are written. If it is false, the connection is closed after
-    /// them.
+    /// Response to a login. If the flag is true, the client is logged in once these bytes are written. If it is false,
+    /// the connection is closed after them.
     Connack(ConnLocation, Bytes, bool),
-    /// Response to a SEND: the bytes to write (may be empty), [`PendingSend::size_bytes`] and [`PendingSend::accepted_us`].
+    /// Response to a SEND: the bytes to write (may be empty), [`PendingSend::size_bytes`] and
+    /// [`PendingSend::accepted_us`].
     Sendack(ConnLocation, Bytes, u32, u64),
     /// Response to a SUB: the bytes to write (may be empty).
     Suback(ConnLocation, Bytes),
@@ -327,27 +340,31 @@ pub enum Command {
     Kick(ConnLocation, Bytes, u32),
     /// Close at once.
     Close(ConnLocation, CloseReason),
-    /// Resume work that had to wait: SENDs that were held back for a full link ([`SharedState::hold_sends`]) or for lack of message ids, and TLS handshakes
-    /// ([`HandshakeTracker::set_hold`]).
+    /// Resume work that had to wait: SENDs that were held back for a full link ([`SharedState::hold_sends`]) or for
+    /// lack of message ids, and TLS handshakes ([`HandshakeTracker::set_hold`]).
     Resume,
-    /// Permanently stop accepting connections and passing SENDs to workers. Clients that are already connected may still log in.
+    /// Permanently stop accepting connections and passing SENDs to workers. Clients that are already connected may
+    /// still log in.
     Quiesce,
     /// Reply on this channel, to show that the reactor's loop is still running.
     HealthCheck(oneshot::Sender<()>),
     /// Report the connections in the next [`crate::limits::INSPECT_BATCH_SLOTS`] slots, starting at this slot.
     Inspect(usize, oneshot::Sender<StatsBatch>),
-    /// Cancel all requests to the kernel and serialize every connection, so that a new gateway program can take them over in this process.
+    /// Cancel all requests to the kernel and serialize every connection, so that a new gateway program can take them
+    /// over in this process.
     Freeze(FreezeRequest),
     /// Restore connections from the previous gateway program.
     Restore(RestoredConns),
-    /// Half-close every connection after its last byte, then close it. Answered by [`Event::Drained`]. The reactor then ends.
+    /// Half-close every connection after its last byte, then close it. Answered by [`Event::Drained`]. The reactor then
+    /// ends.
     Drain,
 }
 
 /// State shared by hubs and reactors.
 #[derive(Debug, Default)]
 pub struct SharedState {
-    /// While true, reactors pass no SENDs to workers, because a link is full. [`Command::Resume`] follows when the link has capacity.
+    /// While true, reactors pass no SENDs to workers, because a link is full. [`Command::Resume`] follows when the link
+    /// has capacity.
     pub hold_sends: AtomicBool,
     /// Output that came from workers and is not sent yet.
     pub output_budget: MemoryBudget,
@@ -380,7 +397,8 @@ impl SharedState {
         self.pre_login_conns.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Stops counting an accepted connection, because its CONNECT has reached the hub or it has ended without a CONNECT.
+    /// Stops counting an accepted connection, because its CONNECT has reached the hub or it has ended without a
+    /// CONNECT.
     pub fn dec_pre_login_conns(&self) {
         self.pre_login_conns.fetch_sub(1, Ordering::SeqCst);
     }
@@ -400,8 +418,8 @@ impl SharedState {
         self.clients.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// Returns a new token for a SUB. Sessions use their connection id as token. The two cannot collide: SUB tokens are small, and connection ids
-    /// have the node number in their high bits.
+    /// Returns a new token for a SUB. Sessions use their connection id as token. The two cannot collide: SUB tokens are
+    /// small, and connection ids have the node number in their high bits.
     pub fn next_sub_token(&self) -> u64 {
         self.last_sub_token.fetch_add(1, Ordering::Relaxed) + 1
     }
@@ -411,7 +429,8 @@ impl SharedState {
         self.last_sub_token.load(Ordering::Relaxed)
     }
 
-    /// Makes new SUB tokens larger than `last_sub_token`, the last token of the previous gateway program in this process.
+    /// Makes new SUB tokens larger than `last_sub_token`, the last token of the previous gateway program in this
+    /// process.
     pub fn restore_sub_token(&self, last_sub_token: u64) {
         self.last_sub_token.fetch_max(last_sub_token, Ordering::Relaxed);
     }

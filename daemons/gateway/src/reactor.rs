@@ -1,13 +1,14 @@
 //! Reactors: threads that own client sockets, on io_uring rings or epoll sets.
 //!
-//! When there are several reactors, the main reactor only accepts connections and spreads them round robin over the sub reactors. A single
-//! reactor accepts its own connections, which saves a thread and a transfer.
+//! When there are several reactors, the main reactor only accepts connections and spreads them round robin over the sub
+//! reactors. A single reactor accepts its own connections, which saves a thread and a transfer.
 //!
 //! Modules:
-//! - `driver` is the interface to the kernel. [`sys`] implements it with io_uring (the only unsafe code), and `epoll` with epoll. `driver_selection` selects
-//!   one of them for all reactors.
+//! - `driver` is the interface to the kernel. [`sys`] implements it with io_uring (the only unsafe code), and `epoll`
+//!   with epoll. `driver_selection` selects one of them for all reactors.
 //! - `event_loop` is the loop, `command` carries out commands, and `slot` is the state of one socket.
-//! - `conn`, with `stream`, `frames`, `json_rpc` and `deadlines`, is the state machine of one connection. It does no I/O.
+//! - `conn`, with `stream`, `frames`, `json_rpc` and `deadlines`, is the state machine of one connection. It does no
+//!   I/O.
 //! - [`tls`], [`ws`], [`ws_upgrade`], [`timer_wheel`] and [`buffer_pool`] also do no I/O.
 //! - `fd_limit` limits the number of clients by the available file descriptors.
 //! - `handover` passes connections to a new gateway program in the same process.
@@ -15,8 +16,8 @@
 //! Invariants
 //! - A reactor blocks only in its driver. All output of one round of its loop is submitted as one batch.
 //! - Reactors share nothing on the message path except the links to the workers.
-//! - A socket is closed only after its last request has completed. An active multishot receive would keep the socket open, so the peer would not see
-//!   the end of the stream.
+//! - A socket is closed only after its last request has completed. An active multishot receive would keep the socket
+//!   open, so the peer would not see the end of the stream.
 
 mod accept;
 mod command;
@@ -87,7 +88,8 @@ pub enum StartError {
     Driver(#[from] DriverError),
     /// The configuration requires io_uring, which is not available.
     #[error(
-        "gateway.reactor is io_uring, but io_uring is not available ({cause}); fix this, or set gateway.reactor: auto to fall back to epoll"
+        "gateway.reactor is io_uring, but io_uring is not available ({cause}); fix this, or set gateway.reactor: auto \
+         to fall back to epoll"
     )]
     IoUringRequired {
         /// Cause, and how to fix it.
@@ -142,15 +144,17 @@ impl Reactors {
     /// [`StartError`]. No thread is left running.
     pub fn start(count: u16, listeners: Vec<(Transport, TcpListener)>, deps: &ReactorDeps) -> Result<Self, StartError> {
         for (_, listener) in &listeners {
-            // Accepted sockets inherit `TCP_NODELAY`. With epoll the listener must be non-blocking, because another process may accept a connection
-            // first.
+            // Accepted sockets inherit `TCP_NODELAY`. With epoll the listener must be non-blocking, because another
+            // process may accept a connection first.
             socket2::SockRef::from(listener).set_tcp_nodelay(true).map_err(StartError::Listener)?;
             listener.set_nonblocking(true).map_err(StartError::Listener)?;
         }
         let deadline = Instant::now() + Duration::from_millis(deps.settings.ring_retry_timeout_ms);
         let start = |kind| loop {
             match spawn_all(kind, count.max(1), deps) {
-                Err(err) if err.is_out_of_memory() && Instant::now() < deadline => std::thread::park_timeout(RING_RETRY_DELAY),
+                Err(err) if err.is_out_of_memory() && Instant::now() < deadline => {
+                    std::thread::park_timeout(RING_RETRY_DELAY)
+                }
                 result => break result,
             }
         };
@@ -159,14 +163,19 @@ impl Reactors {
     }
 
     /// Starts the loops of the threads. The last thread gets the listeners.
-    fn launch(threads: Vec<SpawnedReactor>, listeners: Vec<(Transport, TcpListener)>, driver_selection: DriverSelection) -> Self {
+    fn launch(
+        threads: Vec<SpawnedReactor>,
+        listeners: Vec<(Transport, TcpListener)>,
+        driver_selection: DriverSelection,
+    ) -> Self {
         let mailboxes: Vec<_> = threads.iter().map(|t| Arc::clone(&t.probe.mailbox)).collect();
         let (main, others) = mailboxes.split_last().expect("there is at least one reactor");
         let sub_reactors = if others.is_empty() { &mailboxes[..] } else { others };
         let mut listeners = Some(listeners);
         let (mut probes, mut handles) = (Vec::new(), Vec::new());
         for (index, thread) in threads.into_iter().enumerate() {
-            let thread_listeners = if index == others.len() { listeners.take().unwrap_or_default() } else { Vec::new() };
+            let thread_listeners =
+                if index == others.len() { listeners.take().unwrap_or_default() } else { Vec::new() };
             // This cannot fail, because the thread waits for this message.
             drop(thread.start_tx.send(thread_listeners));
             probes.push(thread.probe);
@@ -217,7 +226,8 @@ fn join(threads: impl IntoIterator<Item = JoinHandle<()>>) {
     }
 }
 
-/// Reactor thread whose driver is ready. It starts its loop when `start_tx` delivers its listeners (the list may be empty). It exits if `start_tx` is dropped.
+/// Reactor thread whose driver is ready. It starts its loop when `start_tx` delivers its listeners (the list may be
+/// empty). It exits if `start_tx` is dropped.
 struct SpawnedReactor {
     probe: ReactorProbe,
     start_tx: SyncSender<Vec<(Transport, TcpListener)>>,
@@ -267,7 +277,8 @@ fn spawn(
     let handle = std::thread::Builder::new()
         .name(format!("reactor-{index}"))
         .spawn(move || {
-            // Create the driver on the thread that uses it, because only one thread may submit to a ring (`IORING_SETUP_SINGLE_ISSUER`).
+            // Create the driver on the thread that uses it, because only one thread may submit to a ring
+            // (`IORING_SETUP_SINGLE_ISSUER`).
             let driver = match driver_kind.create_driver(DriverOptions::new(targets.is_empty())) {
                 Ok(driver) => driver,
                 // Ignore a send error: it means that `spawn` no longer waits for the result.

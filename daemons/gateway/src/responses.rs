@@ -9,7 +9,13 @@ use crate::config::Settings;
 use crate::session::Session;
 
 /// Appends the response to an accepted CONNECT. Appends nothing if the CONNECT was a JSON-RPC notification.
-pub fn connack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, connack: &item::Connack<'_>, settings: &Settings) {
+pub fn connack(
+    out: &mut Vec<u8>,
+    session: &Session,
+    id: Option<&Id>,
+    connack: &item::Connack<'_>,
+    settings: &Settings,
+) {
     let frame = Connack {
         server_version: session.version.get(),
         time_diff: connack.time_diff_ms,
@@ -30,7 +36,14 @@ pub fn connack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, connack: &
 }
 
 /// Encodes the response to a refused CONNECT: a CONNACK in the client's protocol version, or a JSON-RPC error.
-pub fn refusal(json: bool, version: Version, id: Option<&Id>, reason: Reason, time_diff: i64, settings: &Settings) -> Vec<u8> {
+pub fn refusal(
+    json: bool,
+    version: Version,
+    id: Option<&Id>,
+    reason: Reason,
+    time_diff: i64,
+    settings: &Settings,
+) -> Vec<u8> {
     let mut frame = Vec::new();
     if json {
         results::refused(&mut frame, id, reason);
@@ -57,8 +70,8 @@ pub fn sendack(out: &mut Vec<u8>, session: &Session, id: Option<&Id>, sendack: &
         (true, Some(id)) => results::send(out, id, sendack, session.dialect),
         (true, None) => {}
         (false, _) if encode::sendack(out, sendack, session.version).is_err() => {
-            // Encoding fails if the echoed `client_msg_no` is too long (only version 6 echoes it). Omit it: clients can also identify the SEND by
-            // `client_seq`.
+            // Encoding fails if the echoed `client_msg_no` is too long (only version 6 echoes it). Omit it: clients can
+            // also identify the SEND by `client_seq`.
             let without_msg_no = Sendack { client_msg_no: "", ..*sendack };
             if let Err(err) = encode::sendack(out, &without_msg_no, session.version) {
                 tracing::error!(%err, "sendack was not encoded");

@@ -1,7 +1,8 @@
 //! Routes each item from a worker to the reactor that must get it.
 //!
-//! Most items begin with a connection id, from which the reactor can be computed. A SENDACK has only a message id. So a table of fixed size maps the
-//! id of each SEND to the reactor that received it. A later SEND can overwrite an entry. The SENDACK of the overwritten SEND then goes to all hubs.
+//! Most items begin with a connection id, from which the reactor can be computed. A SENDACK has only a message id. So a
+//! table of fixed size maps the id of each SEND to the reactor that received it. A later SEND can overwrite an entry.
+//! The SENDACK of the overwritten SEND then goes to all hubs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -12,17 +13,18 @@ use wk_types::{ConnId, Incarnation, MessageId};
 const SEND_TABLE_LEN: usize = 1 << SEND_TABLE_BITS;
 const SEND_TABLE_BITS: u32 = 16;
 
-/// Returns the counter part of the connection id for a reactor's nth connection. The counter modulo the number of reactors is the index of the
-/// reactor, so two reactors never create the same counter.
+/// Returns the counter part of the connection id for a reactor's nth connection. The counter modulo the number of
+/// reactors is the index of the reactor, so two reactors never create the same counter.
 pub fn conn_counter(incarnation: Incarnation, nth: u64, reactor: u16, reactors: u16) -> u64 {
     let reactors = u64::from(reactors.max(1));
-    // Start in the lower half of the range, so that the counter never wraps. After a wrap, the modulo could give the wrong reactor.
+    // Start in the lower half of the range, so that the counter never wraps. After a wrap, the modulo could give the
+    // wrong reactor.
     let first = (incarnation & (ConnId::COUNTER_MAX / 2)).next_multiple_of(reactors);
     first + nth * reactors + u64::from(reactor)
 }
 
-/// Returns the reactor of a connection. Connections that were taken over from an earlier gateway program are assigned by the same rule, even if that
-/// program had another number of reactors.
+/// Returns the reactor of a connection. Connections that were taken over from an earlier gateway program are assigned
+/// by the same rule, even if that program had another number of reactors.
 pub fn reactor_for_conn(conn: ConnId, reactors: usize) -> usize {
     usize::try_from(conn.counter() % reactors.max(1) as u64).unwrap_or(0)
 }
@@ -30,7 +32,8 @@ pub fn reactor_for_conn(conn: ConnId, reactors: usize) -> usize {
 /// Maps connections and SENDs to their reactors. Shared by all threads, without a lock.
 pub struct ReactorRouter {
     reactors: usize,
-    /// The high bits of an entry are the second value from [`hash_id`], which identifies the message. The low bits are the index of the reactor plus 1.
+    /// The high bits of an entry are the second value from [`hash_id`], which identifies the message. The low bits are
+    /// the index of the reactor plus 1.
     send_table: Box<[AtomicU64]>,
 }
 
@@ -46,7 +49,10 @@ impl ReactorRouter {
     pub fn new(reactors: usize) -> Self {
         // With one reactor there is nothing to find.
         let table_len = if reactors > 1 { SEND_TABLE_LEN } else { 0 };
-        Self { reactors: reactors.max(1), send_table: std::iter::repeat_with(AtomicU64::default).take(table_len).collect() }
+        Self {
+            reactors: reactors.max(1),
+            send_table: std::iter::repeat_with(AtomicU64::default).take(table_len).collect(),
+        }
     }
 
     /// The reactor of a connection.
@@ -68,7 +74,8 @@ impl ReactorRouter {
     pub fn record_send(&self, id: MessageId, reactor: usize) {
         let (index, fingerprint) = hash_id(id);
         if let Some(entry) = self.send_table.get(index) {
-            // `Relaxed` is enough: the SEND and its response pass through the locks of the links, so this store happens before the load.
+            // `Relaxed` is enough: the SEND and its response pass through the locks of the links, so this store happens
+            // before the load.
             entry.store(fingerprint | (reactor as u64 + 1), Ordering::Relaxed);
         }
     }
@@ -84,8 +91,8 @@ impl ReactorRouter {
     }
 }
 
-/// Hashes an id. Returns the top bits of the hash as an index into the table, and the remaining bits shifted to the top. The two values together
-/// identify the id, because the hash is reversible.
+/// Hashes an id. Returns the top bits of the hash as an index into the table, and the remaining bits shifted to the
+/// top. The two values together identify the id, because the hash is reversible.
 fn hash_id(id: MessageId) -> (usize, u64) {
     let id = id.cast_unsigned();
     // Spread consecutive ids over the table, whichever part of the id has changed.
@@ -121,11 +128,15 @@ mod tests {
         let router = ReactorRouter::new(3);
         let first = first_id(1_800_000_000_000, NodeId(1), 0);
         // Use more ids than the table has entries, as under heavy load.
-        let ids: Vec<MessageId> = (0..100_000).map(|n| first + (((n / 64) << 22) | ((n / 32 % 2) << 9) | (n % 32))).collect();
+        let ids: Vec<MessageId> =
+            (0..100_000).map(|n| first + (((n / 64) << 22) | ((n / 32 % 2) << 9) | (n % 32))).collect();
         let reactor = |nth: usize| nth * 7 % 3;
         ids.iter().enumerate().for_each(|(nth, id)| router.record_send(*id, reactor(nth)));
-        let found: Vec<bool> =
-            ids.iter().enumerate().map(|(nth, id)| router.route_send(*id).is_some_and(|routed| routed == reactor(nth))).collect();
+        let found: Vec<bool> = ids
+            .iter()
+            .enumerate()
+            .map(|(nth, id)| router.route_send(*id).is_some_and(|routed| routed == reactor(nth)))
+            .collect();
         assert!(
             ids.iter().enumerate().all(|(nth, id)| router.route_send(*id).is_none_or(|routed| routed == reactor(nth))),
             "of another SEND"

@@ -8,10 +8,13 @@
 //! 5. Start accepting clients when the supervisor sends `StartAccept`.
 //!
 //! Stop:
-//! 1. `Quiesce` from the supervisor: stop accepting connections and SENDs. RECVACKs, PINGs and logins are still handled.
-//! 2. Wait until all SENDs in flight are answered, and every accepted client has its CONNACK or has had 2 s to send its CONNECT.
+//! 1. `Quiesce` from the supervisor: stop accepting connections and SENDs. RECVACKs, PINGs and logins are still
+//!    handled.
+//! 2. Wait until all SENDs in flight are answered, and every accepted client has its CONNACK or has had 2 s to send its
+//!    CONNECT.
 //! 3. When the workers have nothing more to send, flush and close every connection.
-//! 4. Wait until the user workers have acknowledged the closed connections. The gateway reports itself as busy until then, so the supervisor waits.
+//! 4. Wait until the user workers have acknowledged the closed connections. The gateway reports itself as busy until
+//!    then, so the supervisor waits.
 //! 5. Exit on SIGTERM. If SIGTERM comes without a `Quiesce`, it causes all these steps.
 
 use std::mem::take;
@@ -77,7 +80,8 @@ struct Gateway {
     reactors: Reactors,
     table: TableWatch,
     stop_links: CancellationToken,
-    /// Link state from the previous gateway program, kept until the links are started. `None` if this program was not started by a reexec.
+    /// Link state from the previous gateway program, kept until the links are started. `None` if this program was not
+    /// started by a reexec.
     handover: Mutex<Option<LinksHandover>>,
     /// Links to the workers, once they exist.
     links: OnceLock<Links>,
@@ -102,7 +106,8 @@ pub async fn run(context: Context) -> Result<(), Failure> {
         activate = context.on_activate();
     }
     let config = Arc::clone(context.config());
-    let mut settings = Settings::from_config(&config, context.instance().slot, context.incarnation()).or_exit(Exit::BadConfig)?;
+    let mut settings =
+        Settings::from_config(&config, context.instance().slot, context.incarnation()).or_exit(Exit::BadConfig)?;
     if handover_state.is_some() {
         settings.ring_retry_timeout_ms = to_ms(RING_RETRY_TIMEOUT);
     }
@@ -116,15 +121,26 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let waker = Arc::clone(&wake);
     let hub_deps = HubDeps { settings: Arc::clone(&settings), shared: Arc::clone(&shared), metrics: metrics.clone() };
     let hubs = Arc::new(Hubs::new(&hub_deps, reactor_count, move || waker.notify_one()));
-    let tls_configs =
-        listeners.iter().any(|(transport, _)| transport.has_tls()).then(|| TlsConfigs::new(&context.certificates(TLS_COMPONENT)));
+    let tls_configs = listeners
+        .iter()
+        .any(|(transport, _)| transport.has_tls())
+        .then(|| TlsConfigs::new(&context.certificates(TLS_COMPONENT)));
     let last_id = handover_state.as_ref().map_or(0, |state| state.last_message_id);
     let ids = IdAllocator::starting_after(last_id, context.incarnation(), IdSource::Gateway);
-    let reactor_deps =
-        ReactorDeps { settings, shared: Arc::clone(&shared), metrics: metrics.clone(), hub: hubs.clone(), ids: ids.clone(), tls_configs };
-    let reactors = Reactors::start(reactor_count, listeners, &reactor_deps).map_err(|err| Failure::new(err.exit(), err))?;
+    let reactor_deps = ReactorDeps {
+        settings,
+        shared: Arc::clone(&shared),
+        metrics: metrics.clone(),
+        hub: hubs.clone(),
+        ids: ids.clone(),
+        tls_configs,
+    };
+    let reactors =
+        Reactors::start(reactor_count, listeners, &reactor_deps).map_err(|err| Failure::new(err.exit(), err))?;
     hubs.attach_reactors(&reactors.sub_reactors);
-    let handover = handover_state.map(|state| ParsedHandover::unpack(state, exec_us, &context, reactors.sub_reactors.len())).transpose()?;
+    let handover = handover_state
+        .map(|state| ParsedHandover::unpack(state, exec_us, &context, reactors.sub_reactors.len()))
+        .transpose()?;
     report_driver(&context, &reactors.driver_selection);
     context.component("wk.gateway.reactor").set_serving();
     let liveness = reactors.liveness.clone();
@@ -167,7 +183,9 @@ fn report_driver(context: &Context, selection: &DriverSelection) {
 fn listeners(context: &Context) -> Result<Vec<(Transport, TcpListener)>, Failure> {
     let mut listeners = Vec::new();
     for (name, transport) in [("tcp", Transport::Tcp), ("ws", Transport::Ws)] {
-        let fd = context.take_listener(name).ok_or_else(|| Failure::new(Exit::Usage, format!("descriptor {name} is missing")))?;
+        let fd = context
+            .take_listener(name)
+            .ok_or_else(|| Failure::new(Exit::Usage, format!("descriptor {name} is missing")))?;
         listeners.push((transport, TcpListener::from(fd)));
     }
     for (name, transport) in [("tls", Transport::Tls), ("wss", Transport::Wss)] {
@@ -180,7 +198,8 @@ impl Gateway {
     async fn run(self, mut activate: Hook) -> Result<(), Failure> {
         let is_reexec = self.handover.lock().is_some();
         if is_reexec {
-            // After a reexec, clients are already connected. Start the links at once, without waiting for the activation.
+            // After a reexec, clients are already connected. Start the links at once, without waiting for the
+            // activation.
             self.start_links();
             self.context.set_ready();
         }
@@ -200,7 +219,8 @@ impl Gateway {
         let source = move || in_flight(&hubs, &context, u64::try_from(metrics.conns.get()).unwrap_or(0));
         self.context.set_in_flight_source(source);
         let lease_task = self.lease_ids(cluster);
-        let availability_task = self.context.tasks().spawn(track_unavailable_buckets(self.table.clone(), Arc::clone(&self.shared)));
+        let availability_task =
+            self.context.tasks().spawn(track_unavailable_buckets(self.table.clone(), Arc::clone(&self.shared)));
         activate.done();
         self.context.set_ready();
         let outcome = self.serve().await;
@@ -216,8 +236,8 @@ impl Gateway {
         }
     }
 
-    /// Serves the socket to which workers connect. It is opened before the activation, because workers connect as soon as the node table lists this
-    /// gateway.
+    /// Serves the socket to which workers connect. It is opened before the activation, because workers connect as soon
+    /// as the node table lists this gateway.
     fn serve_links(&self) -> tokio::task::JoinHandle<()> {
         let handler = Arc::new(Downlink { hubs: Arc::clone(&self.hubs) });
         let peers = self.handover.lock().take().unwrap_or_default().peers;
@@ -230,11 +250,13 @@ impl Gateway {
             metrics: self.metrics.clone(),
             incarnation: self.context.incarnation(),
         };
-        let connections_service = GatewayAdminServer::new(connections_service).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let connections_service =
+            GatewayAdminServer::new(connections_service).max_encoding_message_size(MESSAGE_BYTES_MAX);
         let (context, stop) = (self.context.clone(), self.stop_links.clone());
         self.context.tasks().spawn(async move {
             let routes = Routes::new(connections_service);
-            if let Err(err) = context.serve_link_with(routes, Some(server.raw_handler()), stop.cancelled_owned()).await {
+            if let Err(err) = context.serve_link_with(routes, Some(server.raw_handler()), stop.cancelled_owned()).await
+            {
                 tracing::error!(%err, "link socket failed");
             }
         })
@@ -245,11 +267,16 @@ impl Gateway {
         let push_done = Arc::new(move |tokens: &[u64]| hubs.on_push_done(tokens));
         let hubs = Arc::clone(&self.hubs);
         let user_done = Arc::new(move |tokens: &[u64]| hubs.on_user_done(tokens));
-        let handover =
-            self.handover.lock().as_mut().map(|handover| (take(&mut handover.user), take(&mut handover.push), handover.clients.take()));
+        let handover = self
+            .handover
+            .lock()
+            .as_mut()
+            .map(|handover| (take(&mut handover.user), take(&mut handover.push), handover.clients.take()));
         let (user, push, clients) = handover.unwrap_or_default();
-        let links =
-            Links { user: self.start_link_set(USER_WORKER, user, user_done), push: self.start_link_set(PUSH_WORKER, push, push_done) };
+        let links = Links {
+            user: self.start_link_set(USER_WORKER, user, user_done),
+            push: self.start_link_set(PUSH_WORKER, push, push_done),
+        };
         let uplink: Arc<dyn Uplink> = Arc::new(self.links.get_or_init(|| links).clone());
         self.hubs.attach_uplink(&uplink);
         if let Some(RestoredClients { hubs, conns, timeline }) = clients {
@@ -273,8 +300,13 @@ impl Gateway {
         let on_poison = Arc::new(move |item| hubs.on_poison(&item));
         let (tasks, stop) = (self.context.tasks(), self.stop_links.clone());
         let quarantine = Quarantine::new(&self.context.config().data_path(), self.context.instance());
-        let hooks =
-            LinkHooks { preamble: Some(Arc::new(session_snapshot)), on_done, on_lost: None, quarantine: Some(quarantine), on_poison };
+        let hooks = LinkHooks {
+            preamble: Some(Arc::new(session_snapshot)),
+            on_done,
+            on_lost: None,
+            quarantine: Some(quarantine),
+            on_poison,
+        };
         LinkSet::resume(sender_state, config, self.table.clone(), hooks, tasks, stop)
     }
 
@@ -356,7 +388,8 @@ impl Gateway {
         state.connect_deadline = Some(Instant::now() + QUIESCE_HANDSHAKE_TIMEOUT);
         tracing::info!("quiescing: no new connections, no new sends");
         self.context.component("wk.gateway.accept").set_not_serving();
-        // The reactor reports `AcceptStopped` only after it has counted its last accepted connection, so `all_connects_received` misses none.
+        // The reactor reports `AcceptStopped` only after it has counted its last accepted connection, so
+        // `all_connects_received` misses none.
         self.hubs.reports().accept_stopped = 0;
         self.reactors.main.post_one(Command::StopAccept);
         for reactor in &self.reactors.sub_reactors {
@@ -364,11 +397,13 @@ impl Gateway {
         }
     }
 
-    /// After a quiesce, closes the connections as soon as the workers have nothing more to send. The workers are still running at that time, so they
-    /// learn that the connections have ended.
+    /// After a quiesce, closes the connections as soon as the workers have nothing more to send. The workers are still
+    /// running at that time, so they learn that the connections have ended.
     fn close_when_quiet(&self, state: &mut ServeState) {
         let quiet_ms = u64::try_from(QUIET_BEFORE_CLOSE.as_millis()).unwrap_or(0);
-        if state.awaits_quiet() && all_connects_received(&self.hubs, state.connect_deadline) && self.hubs.is_quiet(monotonic_ms(), quiet_ms)
+        if state.awaits_quiet()
+            && all_connects_received(&self.hubs, state.connect_deadline)
+            && self.hubs.is_quiet(monotonic_ms(), quiet_ms)
         {
             state.closing = true;
             self.reactors.drain();
@@ -380,17 +415,25 @@ impl Gateway {
         self.quiesce(state);
         let now = Instant::now();
         let deadline = self.context.drain_deadline().unwrap_or(now + SEND_DEADLINE);
-        let all_responded = || all_connects_received(&self.hubs, state.connect_deadline) && self.hubs.pending_requests() == 0;
+        let all_responded =
+            || all_connects_received(&self.hubs, state.connect_deadline) && self.hubs.pending_requests() == 0;
         self.tick_until(deadline.min(now + SEND_DEADLINE + Duration::from_millis(500)), all_responded).await?;
         if !std::mem::replace(&mut state.closing, true) {
             self.reactors.drain();
         }
         let close_deadline = Instant::now() + HANDSHAKE_TIMEOUT + LINGER_TIMEOUT + Duration::from_secs(1);
-        self.tick_until(deadline.min(close_deadline), || self.hubs.reports().drained.len() >= self.reactors.len()).await?;
+        self.tick_until(deadline.min(close_deadline), || self.hubs.reports().drained.len() >= self.reactors.len())
+            .await?;
         let settle_deadline = deadline.min(Instant::now() + DRAIN_SETTLE_TIMEOUT);
-        self.tick_until(settle_deadline, || !any_alive(&self.table.get(), USER_WORKER) || self.hubs.unsettled() == 0).await?;
+        self.tick_until(settle_deadline, || !any_alive(&self.table.get(), USER_WORKER) || self.hubs.unsettled() == 0)
+            .await?;
         let hubs = &self.hubs;
-        tracing::info!(connections = hubs.session_count(), open = hubs.pending_requests(), unsettled = hubs.unsettled(), "drained");
+        tracing::info!(
+            connections = hubs.session_count(),
+            open = hubs.pending_requests(),
+            unsettled = hubs.unsettled(),
+            "drained"
+        );
         Ok(())
     }
 
@@ -404,8 +447,8 @@ impl Gateway {
         }
     }
 
-    /// Waits like [`Gateway::wait_for_wakeup`], but only for a short time. A drain must poll, because acknowledgements from workers and changes of the node
-    /// table cause no wake-up.
+    /// Waits like [`Gateway::wait_for_wakeup`], but only for a short time. A drain must poll, because acknowledgements
+    /// from workers and changes of the node table cause no wake-up.
     async fn wait_briefly(&self) {
         tokio::select! {
             () = self.wait_for_wakeup() => {}
@@ -442,8 +485,9 @@ impl ServeState {
     }
 }
 
-/// True when every accepted client has sent its CONNECT, or when the deadline `deadline` has passed. Clients that connect later are served by the next
-/// gateway. Call this before checking for logins in progress. In the other order, a CONNECT that arrives between the two checks would be missed.
+/// True when every accepted client has sent its CONNECT, or when the deadline `deadline` has passed. Clients that
+/// connect later are served by the next gateway. Call this before checking for logins in progress. In the other order,
+/// a CONNECT that arrives between the two checks would be missed.
 fn all_connects_received(hubs: &Hubs, deadline: Option<Instant>) -> bool {
     let received = hubs.reports().accept_stopped > 0 && hubs.pre_login_conns() == 0;
     received || deadline.is_some_and(|deadline| Instant::now() >= deadline)
@@ -453,14 +497,15 @@ async fn wait_for_shutdown(context: &Context) {
     context.shutdown_token().cancelled().await;
 }
 
-/// Reports the work in progress to the supervisor. `open_sockets` is the number of client sockets. After a quiesce, the gateway counts as busy until these
-/// sockets are closed and the workers have acknowledged that. During the final drain only unanswered SENDs and CONNECTs count, because workers that
-/// are stopping may no longer acknowledge anything.
+/// Reports the work in progress to the supervisor. `open_sockets` is the number of client sockets. After a quiesce, the
+/// gateway counts as busy until these sockets are closed and the workers have acknowledged that. During the final drain
+/// only unanswered SENDs and CONNECTs count, because workers that are stopping may no longer acknowledge anything.
 fn in_flight(hubs: &Hubs, context: &Context, open_sockets: u64) -> InFlight {
     let draining = context.drain_deadline().is_some();
     let connections = u64::try_from(hubs.session_count()).unwrap_or(u64::MAX);
     let closing = if context.is_quiescing() { (connections + hubs.pre_login_conns()).max(open_sockets) } else { 0 };
-    let unsettled = if draining { hubs.pending_requests() } else { hubs.unsettled().max(hubs.pending_requests()).max(closing) };
+    let unsettled =
+        if draining { hubs.pending_requests() } else { hubs.unsettled().max(hubs.pending_requests()).max(closing) };
     InFlight { unsettled, connections, ..InFlight::default() }
 }
 

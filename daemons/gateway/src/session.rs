@@ -227,7 +227,8 @@ pub type SessionMap = HashMap<ConnId, Session, BuildHasherDefault<IdHasher>>;
 /// New locations of the connections that were taken over from the previous gateway program.
 pub type ConnLocations = HashMap<ConnId, ConnLocation, BuildHasherDefault<IdHasher>>;
 
-/// Fast hasher for connection ids and message ids, with one multiplication. Clients cannot choose these ids, so they cannot provoke collisions.
+/// Fast hasher for connection ids and message ids, with one multiplication. Clients cannot choose these ids, so they
+/// cannot provoke collisions.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct IdHasher(u64);
 
@@ -243,7 +244,8 @@ impl Hasher for IdHasher {
     }
 
     fn write_u64(&mut self, value: u64) {
-        // `HashMap` uses the low bits of a hash for the position and the high bits for a tag, so both must depend on every input bit.
+        // `HashMap` uses the low bits of a hash for the position and the high bits for a tag, so both must depend on
+        // every input bit.
         let mixed = (self.0 ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         self.0 = mixed ^ (mixed >> 32);
     }

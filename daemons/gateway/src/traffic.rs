@@ -65,7 +65,8 @@ pub struct ConnStats {
     pub last_active_ms: u64,
 }
 
-/// One batch of a scan over a reactor's connections. A batch is a fixed range of slots, so no connection appears in two batches.
+/// One batch of a scan over a reactor's connections. A batch is a fixed range of slots, so no connection appears in two
+/// batches.
 #[derive(Debug, Default)]
 pub struct StatsBatch {
     /// Connections that are not about to end.

@@ -7,20 +7,21 @@ use wk_types::{Bucket, ProcessAddr};
 
 /// Sends items (messages on a link) to the workers, from any thread. Implemented by [`Links`], and by mocks in tests.
 pub trait Uplink: Send + Sync {
-    /// Sends an item to the user worker that owns the bucket. Returns a ticket for [`Uplink::settle_user_item`], or `None` while the bucket is moving to
-    /// another worker.
+    /// Sends an item to the user worker that owns the bucket. Returns a ticket for [`Uplink::settle_user_item`], or
+    /// `None` while the bucket is moving to another worker.
     fn send_to_user_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket>;
     /// Sends an item to the push worker that owns the bucket.
     fn send_to_push_worker(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64);
-    /// Returns the push worker that currently owns the bucket. `None`: there is no owner, it is not known yet, or the bucket is moving. UNTIL 0.4: it
-    /// is also `None` if a push worker does not support [`Kind::Receipts`].
+    /// Returns the push worker that currently owns the bucket. `None`: there is no owner, it is not known yet, or the
+    /// bucket is moving. UNTIL 0.4: it is also `None` if a push worker does not support [`Kind::Receipts`].
     fn push_owner(&self, bucket: Bucket) -> Option<ProcessAddr>;
     /// Lets the links send the queued items.
     fn flush(&self);
-    /// Marks an item for a user worker as done (settled), so that the link does not send it again. Used when its response has arrived on another link.
+    /// Marks an item for a user worker as done (settled), so that the link does not send it again. Used when its
+    /// response has arrived on another link.
     fn settle_user_item(&self, ticket: Ticket);
-    /// Returns whether responses of the user worker at `from` about users of this bucket are still valid. They are not if the bucket has moved to
-    /// another worker.
+    /// Returns whether responses of the user worker at `from` about users of this bucket are still valid. They are not
+    /// if the bucket has moved to another worker.
     fn response_validity(&self, from: ProcessAddr, bucket: Bucket) -> ResponseValidity;
     /// True when a link is full. No more SENDs may be sent then.
     fn is_congested(&self) -> bool;

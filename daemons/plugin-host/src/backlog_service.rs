@@ -1,7 +1,8 @@
-//! gRPC service `wk.api.v1.Webhooks` for plugins that get stored messages. Operators use it to manage a plugin's backlog and its dead letters, which
-//! are the messages that it has refused repeatedly.
+//! gRPC service `wk.api.v1.Webhooks` for plugins that get stored messages. Operators use it to manage a plugin's
+//! backlog and its dead letters, which are the messages that it has refused repeatedly.
 //!
-//! For operators such a plugin is like a webhook endpoint, so the service is the same. The endpoint name is `plugin:<plugin_no>`.
+//! For operators such a plugin is like a webhook endpoint, so the service is the same. The endpoint name is
+//! `plugin:<plugin_no>`.
 
 use std::sync::Arc;
 
@@ -33,9 +34,15 @@ const UNSUPPORTED_HINT: &str = "use `wkctl plugins` to see the state of a plugin
 impl Host {
     /// Counts the messages that wait for each plugin.
     pub(crate) async fn refresh_backlog_counts(&self) {
-        let subscriptions: Vec<(String, Arc<PersistSubscription>)> =
-            self.subscriptions().iter().map(|(plugin_no, subscription)| (plugin_no.clone(), Arc::clone(subscription))).collect();
-        let lags = join_all(subscriptions.iter().map(|(_, subscription)| timeout(BACKLOG_COUNT_TIMEOUT, subscription.live.lag()))).await;
+        let subscriptions: Vec<(String, Arc<PersistSubscription>)> = self
+            .subscriptions()
+            .iter()
+            .map(|(plugin_no, subscription)| (plugin_no.clone(), Arc::clone(subscription)))
+            .collect();
+        let lags = join_all(
+            subscriptions.iter().map(|(_, subscription)| timeout(BACKLOG_COUNT_TIMEOUT, subscription.live.lag())),
+        )
+        .await;
         for ((plugin_no, _), lag) in subscriptions.iter().zip(lags) {
             // After an error or a timeout, keep the previous number.
             if let (Ok(Ok(lag)), Some(plugin)) = (lag, self.registry().get_mut(plugin_no)) {
@@ -57,7 +64,8 @@ impl BacklogService {
     fn find_subscription(&self, name: &str) -> Result<Arc<PersistSubscription>, Status> {
         let plugin_no = parse_consumer_name(name).unwrap_or_default();
         let found = self.0.subscriptions().get(plugin_no).cloned();
-        found.ok_or_else(|| Status::not_found(format!("there is no plugin {plugin_no:?} that receives stored messages")))
+        found
+            .ok_or_else(|| Status::not_found(format!("there is no plugin {plugin_no:?} that receives stored messages")))
     }
 }
 
@@ -75,7 +83,8 @@ impl Resender for DeadLetterResender<'_> {
                 "these messages were passed over together: `wkctl plugin replay` sends what is still kept".into(),
             ));
         };
-        let request = cluster::FindRequest { channel: position.channel.clone(), seqs: vec![position.seq], ..Default::default() };
+        let request =
+            cluster::FindRequest { channel: position.channel.clone(), seqs: vec![position.seq], ..Default::default() };
         let records = self.cluster.find(request).await?.records;
         let entry = cluster::JournalEntry { channel: position.channel.clone(), records, ..Default::default() };
         let messages = self.subscription.consumer.decode_entry(&entry).unwrap_or_default();
@@ -122,7 +131,10 @@ impl Webhooks for BacklogService {
         dead_letters::retry(self.cluster(), &resender, request).await.map(Response::new).map_err(to_status)
     }
 
-    async fn forget_dead(&self, request: Request<pb::ForgetDeadRequest>) -> Result<Response<pb::ForgetDeadReply>, Status> {
+    async fn forget_dead(
+        &self,
+        request: Request<pb::ForgetDeadRequest>,
+    ) -> Result<Response<pb::ForgetDeadReply>, Status> {
         let request = request.into_inner();
         let removed = dead_letters::delete(self.cluster(), &request).await.map_err(to_status)?;
         if removed == 0 {
@@ -133,7 +145,8 @@ impl Webhooks for BacklogService {
 
     async fn skip(&self, request: Request<pb::SkipRequest>) -> Result<Response<pb::SkipReply>, Status> {
         let name = request.into_inner().name;
-        let Lag { messages, oldest_timestamp_s } = self.find_subscription(&name)?.live.skip_backlog().await.map_err(to_status)?;
+        let Lag { messages, oldest_timestamp_s } =
+            self.find_subscription(&name)?.live.skip_backlog().await.map_err(to_status)?;
         tracing::info!(plugin = name, messages, "the backlog of the plugin was skipped");
         Ok(Response::new(pb::SkipReply { waiting: messages, oldest_ms: secs_to_ms(oldest_timestamp_s), notices: 0 }))
     }

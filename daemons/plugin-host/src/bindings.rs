@@ -1,5 +1,5 @@
-//! A *binding* lets a plugin answer the messages to a user. The cluster stores the bindings. This module keeps a cache, from which the push workers
-//! learn which users are bound.
+//! A *binding* lets a plugin answer the messages to a user. The cluster stores the bindings. This module keeps a cache,
+//! from which the push workers learn which users are bound.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +33,9 @@ impl Bindings {
         let _guard = self.load_lock.lock().await;
         let (mut by_user, mut after) = (PluginsByUser::new(), String::new());
         loop {
-            let page = cluster.scan(pb::ScanRequest { list: Some(Binding::list_key()), after, limit: BINDINGS_PAGE_SIZE }).await?;
+            let page = cluster
+                .scan(pb::ScanRequest { list: Some(Binding::list_key()), after, limit: BINDINGS_PAGE_SIZE })
+                .await?;
             after = page.members.last().map(|member| member.uid.clone()).unwrap_or_default();
             for binding in page.members.iter().filter_map(|member| Binding::parse(&member.uid)) {
                 by_user.entry(binding.uid).or_default().push(binding.plugin_no);

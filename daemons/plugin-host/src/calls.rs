@@ -50,15 +50,16 @@ impl CallStats {
         }
     }
 
-    /// Stores the error of the last call, or `None` after a success. A lost connection is not stored, because the end of a process is reported
-    /// elsewhere.
+    /// Stores the error of the last call, or `None` after a success. A lost connection is not stored, because the end
+    /// of a process is reported elsewhere.
     pub(crate) fn set_last_error(&mut self, error: Option<CallError>) {
         self.last_error = error.filter(|err| *err != CallError::Disconnected).map(|err| (Instant::now(), err));
     }
 
     /// Returns the error of the last call, if it is recent or messages are still waiting.
     pub(crate) fn recent_error(&self, now: Instant) -> Option<String> {
-        let (_, err) = self.last_error.as_ref().filter(|(failed_at, _)| self.waiting > 0 || now < *failed_at + ERROR_SHOWN_FOR)?;
+        let (_, err) =
+            self.last_error.as_ref().filter(|(failed_at, _)| self.waiting > 0 || now < *failed_at + ERROR_SHOWN_FOR)?;
         Some(match self.waiting {
             0 => err.to_string(),
             1 => format!("{err}; 1 message waits"),
@@ -71,7 +72,9 @@ impl CallStats {
         let mut sorted: Vec<_> = self.latencies.iter().collect();
         sorted.sort_unstable();
         let percentile = |percent: usize| {
-            sorted.get(sorted.len() * percent / 100).map_or(0, |elapsed| u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX))
+            sorted
+                .get(sorted.len() * percent / 100)
+                .map_or(0, |elapsed| u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX))
         };
         let has_data = self.calls + self.waiting + self.dropped > 0;
         has_data.then(|| pb::Calls {
@@ -92,7 +95,13 @@ impl Host {
     ///
     /// # Cancel safety
     /// See [`Conn::call`].
-    pub(crate) async fn call(&self, target: &ReadyPlugin, method: Method, body: Bytes, deadline: Instant) -> Result<Bytes, CallError> {
+    pub(crate) async fn call(
+        &self,
+        target: &ReadyPlugin,
+        method: Method,
+        body: Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, CallError> {
         let started_at = Instant::now();
         let response = target.conn.call(method.path(), body, deadline).await;
         let elapsed = started_at.elapsed();
@@ -106,8 +115,8 @@ impl Host {
         response
     }
 
-    /// Returns the plugin if it can be called. Waits only if the plugin is warming up after its start, and fails at once in all other cases. Used
-    /// when a user is waiting for the response.
+    /// Returns the plugin if it can be called. Waits only if the plugin is warming up after its start, and fails at
+    /// once in all other cases. Used when a user is waiting for the response.
     pub(crate) async fn ready_plugin(&self, plugin_no: &str) -> Result<ReadyPlugin, Unavailable> {
         let mut changes = self.watch_changes();
         loop {
@@ -167,6 +176,9 @@ mod tests {
         (1..=300).for_each(|ms| stats.record(Duration::from_millis(ms), false));
         stats.record(Duration::from_secs(9), true);
         let proto = stats.to_proto(Method::Send, true).unwrap();
-        assert_eq!((proto.calls, proto.failed, proto.median_us, proto.p99_us, proto.paused), (301, 1, 201_000, 299_000, true));
+        assert_eq!(
+            (proto.calls, proto.failed, proto.median_us, proto.p99_us, proto.paused),
+            (301, 1, 201_000, 299_000, true)
+        );
     }
 }

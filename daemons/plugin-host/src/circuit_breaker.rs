@@ -32,7 +32,8 @@ struct Cooldown {
 }
 
 impl CircuitBreaker {
-    /// True when the plugin may be called now. After a cooldown only one trial call is allowed, until its result is known.
+    /// True when the plugin may be called now. After a cooldown only one trial call is allowed, until its result is
+    /// known.
     pub(crate) fn try_admit(&mut self, now: Instant) -> bool {
         match &mut self.cooldown {
             None => true,
@@ -57,7 +58,8 @@ impl CircuitBreaker {
             // This call began before the cooldown, so its result does not matter.
             Some(_) => {}
             None if self.calls >= CALLS_MIN && self.failure_bits.count_ones() * 2 >= self.calls => {
-                self.cooldown = Some(Cooldown { until: now + COOLDOWN_MIN, duration: COOLDOWN_MIN, trial_in_flight: false });
+                self.cooldown =
+                    Some(Cooldown { until: now + COOLDOWN_MIN, duration: COOLDOWN_MIN, trial_in_flight: false });
             }
             None => {}
         }

@@ -34,8 +34,8 @@ pub(crate) enum CallError {
     BadResponse,
 }
 
-/// Creates request ids. A response may arrive on a later connection than its request, and plugins may outlive the host. So an id is never reused, not
-/// even after a restart of the host.
+/// Creates request ids. A response may arrive on a later connection than its request, and plugins may outlive the host.
+/// So an id is never reused, not even after a restart of the host.
 #[derive(Debug)]
 pub(crate) struct RequestIds(AtomicU64);
 

@@ -1,4 +1,5 @@
-//! Serves one connection: reads the frames of the plugin, answers its heartbeats, and detects when it hangs (`docs/protocol/plugins.md` §4.2).
+//! Serves one connection: reads the frames of the plugin, answers its heartbeats, and detects when it hangs
+//! (`docs/protocol/plugins.md` §4.2).
 
 use std::io;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::envelope::{DecodeError, Envelope, Status};
 use crate::frames::{self, Frame, FrameError};
 use crate::host::Host;
 use crate::limits::{
-    IDLE_BEFORE_PROBE, PROBE_TIMEOUT, READ_BUFFER_BYTES, REGISTER_TIMEOUT, REQUESTS_RUNNING_MAX, REQUESTS_WAITING_MAX, WRITE_TIMEOUT,
+    IDLE_BEFORE_PROBE, PROBE_TIMEOUT, READ_BUFFER_BYTES, REGISTER_TIMEOUT, REQUESTS_RUNNING_MAX, REQUESTS_WAITING_MAX,
+    WRITE_TIMEOUT,
 };
 use crate::requests::{self, RequestError};
 
@@ -49,7 +51,12 @@ enum CloseReason {
 
 /// Serves a connection until it ends. `content_bytes_max`: maximum size of a frame. Unit: bytes.
 pub(crate) async fn serve(stream: UnixStream, host: Host, content_bytes_max: usize) {
-    let pid = stream.peer_cred().ok().and_then(|peer| peer.pid()).and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0);
+    let pid = stream
+        .peer_cred()
+        .ok()
+        .and_then(|peer| peer.pid())
+        .and_then(|pid| u32::try_from(pid).ok())
+        .filter(|pid| *pid != 0);
     let conn = Conn::new(pid, Arc::clone(host.request_ids()));
     let (read_half, write_half) = stream.into_split();
     let mut reader = ConnReader::new(conn.clone(), host.clone());
@@ -151,7 +158,8 @@ impl ConnReader {
 
     /// Time at which `check_timeouts` must be called if no more data arrives.
     fn next_deadline(&self) -> Instant {
-        let idle_deadline = self.last_read_at + if self.probe_sent { IDLE_BEFORE_PROBE + PROBE_TIMEOUT } else { IDLE_BEFORE_PROBE };
+        let idle_deadline =
+            self.last_read_at + if self.probe_sent { IDLE_BEFORE_PROBE + PROBE_TIMEOUT } else { IDLE_BEFORE_PROBE };
         if self.registered { idle_deadline } else { idle_deadline.min(self.register_wait_start + REGISTER_TIMEOUT) }
     }
 
@@ -171,7 +179,8 @@ impl ConnReader {
         }
         self.probe_sent = true;
         let probe = kit::HttpRequest { method: "GET".into(), path: PROBE_PATH.into(), ..kit::HttpRequest::default() };
-        // The error is ignored: if the queue is full, the probe is not sent, but the plugin must still send something in time.
+        // The error is ignored: if the queue is full, the probe is not sent, but the plugin must still send something
+        // in time.
         self.conn.send_request("/plugin/route", probe.encode_to_vec().into()).ok();
         None
     }
@@ -206,12 +215,16 @@ impl ConnReader {
     }
 
     fn handle_request(&mut self, id: u64, path: String, body: Bytes) {
-        let Some(plugin_no) = self.plugin_no.clone() else { return respond(&self.conn, id, Err(RequestError::new("connect first"))) };
+        let Some(plugin_no) = self.plugin_no.clone() else {
+            return respond(&self.conn, id, Err(RequestError::new("connect first")));
+        };
         if path == "/plugin/start" {
-            // Handle the registration here and not in a separate task, because the plugin does nothing until it gets the response.
+            // Handle the registration here and not in a separate task, because the plugin does nothing until it gets
+            // the response.
             let info = kit::PluginInfo::decode(body).map_err(|err| RequestError::new(err.to_string()));
-            let result =
-                info.and_then(|info| self.host.register(&self.conn, &plugin_no, info).map_err(|err| RequestError::new(err.to_string())));
+            let result = info.and_then(|info| {
+                self.host.register(&self.conn, &plugin_no, info).map_err(|err| RequestError::new(err.to_string()))
+            });
             match &result {
                 Ok(_) => self.registered = true,
                 Err(error) => tracing::warn!(plugin_no, why = error.message, "plugin refused"),
@@ -240,13 +253,21 @@ impl ConnReader {
 
 fn respond(conn: &Conn, id: u64, result: Result<Bytes, RequestError>) {
     let response = match result {
-        Ok(body) => Envelope::Response { id, status: Status::OK, timestamp_ms: if body.is_empty() { 0 } else { unix_ms() }, body },
-        Err(RequestError { status, message }) => Envelope::Response { id, status, timestamp_ms: 0, body: message.into() },
+        Ok(body) => Envelope::Response {
+            id,
+            status: Status::OK,
+            timestamp_ms: if body.is_empty() { 0 } else { unix_ms() },
+            body,
+        },
+        Err(RequestError { status, message }) => {
+            Envelope::Response { id, status, timestamp_ms: 0, body: message.into() }
+        }
     };
     send_or_log(conn, &response);
 }
 
-/// Sends a frame. An error is only logged. If the plugin does not read, the writing task notices this and ends the connection.
+/// Sends a frame. An error is only logged. If the plugin does not read, the writing task notices this and ends the
+/// connection.
 fn send_or_log(conn: &Conn, envelope: &Envelope) {
     if let Err(err) = conn.send(envelope) {
         tracing::debug!(%err, "an answer to a plugin is lost");

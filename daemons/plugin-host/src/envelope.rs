@@ -16,7 +16,8 @@ impl Status {
     pub(crate) const NOT_FOUND: Self = Self(2);
 }
 
-/// Decoded content of a frame. Each side chooses the ids of its own requests. A response has the same id as its request.
+/// Decoded content of a frame. Each side chooses the ids of its own requests. A response has the same id as its
+/// request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Envelope {
     /// First frame of a plugin. `uid` identifies the plugin, such as `wk.plugin.assistant` (`plugin_no` in the API).
@@ -74,19 +75,28 @@ impl Envelope {
     /// Decodes the content of a frame.
     pub(crate) fn decode(kind: u8, mut content: Bytes) -> Result<Self, DecodeError> {
         let buf = &mut content;
-        let kinds = [FrameKind::Connect, FrameKind::Connack, FrameKind::Request, FrameKind::Response, FrameKind::Message];
+        let kinds =
+            [FrameKind::Connect, FrameKind::Connack, FrameKind::Request, FrameKind::Response, FrameKind::Message];
         let kind = kinds.into_iter().find(|known| *known as u8 == kind).ok_or(DecodeError::UnknownType(kind))?;
         let id = buf.try_get_u64_le()?;
         Ok(match kind {
-            FrameKind::Connect => Self::Connect { id, uid: get_text(buf)?, token: get_text(buf)?, body: get_body(buf)? },
+            FrameKind::Connect => {
+                Self::Connect { id, uid: get_text(buf)?, token: get_text(buf)?, body: get_body(buf)? }
+            }
             FrameKind::Connack => Self::Connack { id, status: Status(buf.try_get_u8()?), body: get_body(buf)? },
             FrameKind::Request => Self::Request { id, path: get_text(buf)?, body: get_body(buf)? },
-            FrameKind::Response => {
-                Self::Response { id, status: Status(buf.try_get_u8()?), timestamp_ms: buf.try_get_i64_le()?, body: get_body(buf)? }
-            }
-            FrameKind::Message => {
-                Self::Message { id, kind: buf.try_get_u32_le()?, timestamp_ms: buf.try_get_u64_le()?, body: get_body(buf)? }
-            }
+            FrameKind::Response => Self::Response {
+                id,
+                status: Status(buf.try_get_u8()?),
+                timestamp_ms: buf.try_get_i64_le()?,
+                body: get_body(buf)?,
+            },
+            FrameKind::Message => Self::Message {
+                id,
+                kind: buf.try_get_u32_le()?,
+                timestamp_ms: buf.try_get_u64_le()?,
+                body: get_body(buf)?,
+            },
         })
     }
 
@@ -97,7 +107,9 @@ impl Envelope {
                 put_text(out, uid);
                 put_text(out, token);
             }),
-            Self::Connack { id, status, body } => encode_frame(FrameKind::Connack, *id, body, |out| out.put_u8(status.0)),
+            Self::Connack { id, status, body } => {
+                encode_frame(FrameKind::Connack, *id, body, |out| out.put_u8(status.0))
+            }
             Self::Request { id, path, body } => encode_frame(FrameKind::Request, *id, body, |out| put_text(out, path)),
             Self::Response { id, status, timestamp_ms, body } => encode_frame(FrameKind::Response, *id, body, |out| {
                 out.put_u8(status.0);

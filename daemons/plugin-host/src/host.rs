@@ -21,7 +21,9 @@ use wk_types::NodeId;
 
 use crate::bindings::Bindings;
 use crate::conn::{CallError, Conn, RequestIds};
-use crate::limits::{CALL_DRAIN_TIMEOUT, CONFIGURE_TIMEOUT, FORCED_CLOSE_WINDOW, FORCED_CLOSES_MAX, STOP_REQUEST_TIMEOUT};
+use crate::limits::{
+    CALL_DRAIN_TIMEOUT, CONFIGURE_TIMEOUT, FORCED_CLOSE_WINDOW, FORCED_CLOSES_MAX, STOP_REQUEST_TIMEOUT,
+};
 use crate::metrics::PluginMetrics;
 use crate::node_api::NodeApi;
 use crate::persist_hook::PersistSubscription;
@@ -99,7 +101,18 @@ impl Host {
         let (request_ids, changes) = (Arc::new(RequestIds::new(unix_ms())), watch::channel(1).0);
         let (streams, bindings, subscriptions, save_lock, tasks, shutdown) = Default::default();
         Ok(Self {
-            inner: Arc::new(Inner { params, registry, streams, bindings, subscriptions, save_lock, changes, request_ids, tasks, shutdown }),
+            inner: Arc::new(Inner {
+                params,
+                registry,
+                streams,
+                bindings,
+                subscriptions,
+                save_lock,
+                changes,
+                request_ids,
+                tasks,
+                shutdown,
+            }),
         })
     }
 
@@ -180,7 +193,8 @@ impl Host {
         self.inner.changes.send_modify(|version| *version += 1);
     }
 
-    /// Registers a plugin. Plugins request this on each new connection. It must be fast, because the Go kit does not retry after a timeout.
+    /// Registers a plugin. Plugins request this on each new connection. It must be fast, because the Go kit does not
+    /// retry after a timeout.
     pub(crate) fn register(&self, conn: &Conn, caller: &str, mut info: kit::PluginInfo) -> Result<Bytes, HostError> {
         info.no = info.no.trim().to_owned();
         if let Some(reason) = plugin_no_error(&info.no) {
@@ -190,7 +204,8 @@ impl Host {
             return Err(HostError::Invalid("plugin caller mismatch".into()));
         }
         let plugin_no = info.no.clone();
-        tracing::info!(plugin_no, version = info.version, methods = ?info.methods, pid = conn.pid(), "plugin registered");
+        tracing::info!(plugin_no, version = info.version, methods = ?info.methods, pid = conn.pid(),
+            "plugin registered");
         let (record_changed, config) = {
             let mut registry = self.registry();
             let record_changed = registry.register(conn, conn.pid(), info, Instant::now(), unix_ms());
@@ -203,7 +218,8 @@ impl Host {
         self.inner.params.programs.on_registered(&plugin_no, conn.pid());
         let data_dir = self.inner.params.data_dir.join(&plugin_no);
         if let Err(err) = std::fs::create_dir_all(&data_dir) {
-            tracing::warn!(plugin_no, folder = %data_dir.display(), %err, "folder for the plugin's data cannot be made");
+            tracing::warn!(plugin_no, folder = %data_dir.display(), %err,
+                "folder for the plugin's data cannot be made");
         }
         let response = kit::StartupResp {
             node_id: self.inner.params.node.0.into(),
@@ -227,17 +243,20 @@ impl Host {
         self.notify_changed();
     }
 
-    /// False if the operator has disabled the plugin of this program. `plugin_no` is its `plugin_no`, if known. Otherwise the plugin is found by `file_name`, the
-    /// name of the program's file.
+    /// False if the operator has disabled the plugin of this program. `plugin_no` is its `plugin_no`, if known.
+    /// Otherwise the plugin is found by `file_name`, the name of the program's file.
     pub(crate) fn can_run(&self, plugin_no: Option<&str>, file_name: &str) -> bool {
-        let is_match = |record: &PluginRecord| plugin_no.map_or(record.name == file_name, |plugin_no| record.no == plugin_no);
+        let is_match =
+            |record: &PluginRecord| plugin_no.map_or(record.name == file_name, |plugin_no| record.no == plugin_no);
         self.registry().iter().all(|plugin| plugin.record.enabled || !is_match(&plugin.record))
     }
 
-    /// Prepares a plugin process and its child processes for shutdown. They get no new calls, may finish the calls in flight, and then get a `/stop`
-    /// request. Returns true if at least one of them has answered that request or disconnected.
+    /// Prepares a plugin process and its child processes for shutdown. They get no new calls, may finish the calls in
+    /// flight, and then get a `/stop` request. Returns true if at least one of them has answered that request or
+    /// disconnected.
     pub(crate) async fn request_process_stop(&self, pid: u32) -> bool {
-        let conns = self.registry().unregister_processes(|conn_pid| conn_pid == pid || group_leader(conn_pid) == Some(pid));
+        let conns =
+            self.registry().unregister_processes(|conn_pid| conn_pid == pid || group_leader(conn_pid) == Some(pid));
         self.notify_changed();
         let mut acknowledged = false;
         for conn in conns {
@@ -277,7 +296,8 @@ impl Host {
         Ok(self.save(plugin_no).await?)
     }
 
-    /// Replaces the configuration of a plugin. Returns whether the plugin has received it. A plugin without a connection gets it when it registers.
+    /// Replaces the configuration of a plugin. Returns whether the plugin has received it. A plugin without a
+    /// connection gets it when it registers.
     pub(crate) async fn configure(&self, plugin_no: &str, new: Settings) -> Result<bool, HostError> {
         let mut to_push = Settings::new();
         self.update_record(plugin_no, |record| {
@@ -290,7 +310,9 @@ impl Host {
             Ok(())
         })
         .await?;
-        let Some(conn) = self.registry().get(plugin_no).and_then(|plugin| plugin.active_conn().cloned()) else { return Ok(false) };
+        let Some(conn) = self.registry().get(plugin_no).and_then(|plugin| plugin.active_conn().cloned()) else {
+            return Ok(false);
+        };
         let result = conn.call("/plugin/config_update", to_json(&to_push), Instant::now() + CONFIGURE_TIMEOUT).await;
         if let Err(err) = &result {
             tracing::warn!(plugin_no, %err, "plugin does not take its new configuration");
@@ -305,9 +327,12 @@ impl Host {
         self.inner.tasks.wait().await;
     }
 
-    /// Asks the process of a plugin to stop. Returns when it has answered or disconnected, or at once if the plugin is not connected.
+    /// Asks the process of a plugin to stop. Returns when it has answered or disconnected, or at once if the plugin is
+    /// not connected.
     pub(crate) async fn request_stop(&self, plugin_no: &str) -> Result<(), CallError> {
-        let Some(conn) = self.registry().get(plugin_no).and_then(|plugin| plugin.active_conn().cloned()) else { return Ok(()) };
+        let Some(conn) = self.registry().get(plugin_no).and_then(|plugin| plugin.active_conn().cloned()) else {
+            return Ok(());
+        };
         match conn.call("/stop", Bytes::new(), Instant::now() + STOP_REQUEST_TIMEOUT).await {
             Err(CallError::Disconnected) => Ok(()),
             response => response.map(drop),
@@ -355,7 +380,8 @@ impl Host {
         tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
     }
 
-    /// Lists the plugins for operators. If `filter` is not empty, lists only the plugin with this `plugin_no` or file name.
+    /// Lists the plugins for operators. If `filter` is not empty, lists only the plugin with this `plugin_no` or file
+    /// name.
     pub(crate) fn list(&self, filter: &str) -> Vec<pb::Plugin> {
         let registry = self.registry();
         let mut plugins: Vec<_> = registry.iter().map(crate::rpc::plugin_to_proto).collect();
@@ -366,8 +392,8 @@ impl Host {
     }
 }
 
-/// Returns the configuration to send to a plugin when it registers. `None`: the plugin keeps its defaults. Values of the wrong type are omitted,
-/// because a single one would make the plugin ignore the whole configuration.
+/// Returns the configuration to send to a plugin when it registers. `None`: the plugin keeps its defaults. Values of
+/// the wrong type are omitted, because a single one would make the plugin ignore the whole configuration.
 fn initial_config(record: &PluginRecord) -> Option<Settings> {
     let (values, mismatches) = settings::coerce_to_template(record.config.as_ref()?, &record.template);
     for mismatch in mismatches {

@@ -1,4 +1,5 @@
-//! Work queues, one for each key. Work for the same key is done in order, and different keys do not wait for each other.
+//! Work queues, one for each key. Work for the same key is done in order, and different keys do not wait for each
+//! other.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -18,8 +19,8 @@ impl<K, T> Default for Lanes<K, T> {
 }
 
 impl<K: Hash + Eq, T> Lanes<K, T> {
-    /// Adds work for a key. Returns `None` if a task is already working on this key: the work is then queued. Otherwise returns the work. The caller
-    /// must then do it, and call [`Lanes::next`] until the queue is empty.
+    /// Adds work for a key. Returns `None` if a task is already working on this key: the work is then queued. Otherwise
+    /// returns the work. The caller must then do it, and call [`Lanes::next`] until the queue is empty.
     pub(crate) fn start_or_enqueue(&self, key: K, work: T) -> Option<T> {
         let mut queues = self.queues.lock();
         if let Some(lane) = queues.get_mut(&key) {

@@ -11,18 +11,19 @@ pub(crate) const READ_BUFFER_BYTES: usize = 16 << 10;
 /// If a write to a plugin blocks for this time, the plugin counts as hung.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of calls in flight for one plugin. Further calls are refused. The Go kit would drop calls if it had more than 10,240.
+/// Maximum number of calls in flight for one plugin. Further calls are refused. The Go kit would drop calls if it had
+/// more than 10,240.
 pub(crate) const CALLS_IN_FLIGHT_MAX: usize = 1024;
 /// Maximum number of requests of one plugin that are handled at the same time.
 pub(crate) const REQUESTS_RUNNING_MAX: usize = 256;
 /// Maximum number of requests of one plugin that wait to be handled. Further requests are refused.
 pub(crate) const REQUESTS_WAITING_MAX: usize = 1024;
 
-/// A connection is closed if the plugin does not register on it within this time. The Go kit sometimes gets stuck during its start, and starts again
-/// when it reconnects.
+/// A connection is closed if the plugin does not register on it within this time. The Go kit sometimes gets stuck
+/// during its start, and starts again when it reconnects.
 pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Within [`FORCED_CLOSE_WINDOW`], at most this many connections of one plugin are closed for not registering. Further ones stay open, so that a plugin that
-/// never registers does not reconnect forever.
+/// Within [`FORCED_CLOSE_WINDOW`], at most this many connections of one plugin are closed for not registering. Further
+/// ones stay open, so that a plugin that never registers does not reconnect forever.
 pub(crate) const FORCED_CLOSES_MAX: usize = 5;
 /// See [`FORCED_CLOSES_MAX`].
 pub(crate) const FORCED_CLOSE_WINDOW: Duration = Duration::from_secs(60);
@@ -31,8 +32,8 @@ pub(crate) const IDLE_BEFORE_PROBE: Duration = Duration::from_secs(5);
 /// If no data arrives within this time after the probe, the plugin counts as hung.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Maximum length of a `plugin_no`, the id of a plugin. It is used as a folder name and in URLs. With the prefix `plugin:` it is also the key of the
-/// plugin's dead letters, and that key is limited to 64 bytes. Unit: bytes.
+/// Maximum length of a `plugin_no`, the id of a plugin. It is used as a folder name and in URLs. With the prefix
+/// `plugin:` it is also the key of the plugin's dead letters, and that key is limited to 64 bytes. Unit: bytes.
 pub(crate) const PLUGIN_NO_BYTES_MAX: usize = 57;
 /// Longest socket path that all plugins can use. Unit: bytes.
 pub(crate) const SOCKET_PATH_BYTES_MAX: usize = 100;
@@ -43,9 +44,11 @@ pub(crate) const LINK_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) const ROUTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time in which a plugin must answer a batch of stored messages.
 pub(crate) const PERSIST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Longest wait for an unavailable plugin to take a batch of stored messages. After it the attempt fails, and the batch is retried later.
+/// Longest wait for an unavailable plugin to take a batch of stored messages. After it the attempt fails, and the batch
+/// is retried later.
 pub(crate) const PERSIST_READY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of refusals after which a stored message becomes a dead letter. This applies only if the plugin accepts other messages.
+/// Number of refusals after which a stored message becomes a dead letter. This applies only if the plugin accepts other
+/// messages.
 pub(crate) const PERSIST_REFUSALS_MAX: u32 = 5;
 /// If a plugin accepts no stored messages at all, they are kept for it for this time.
 pub(crate) const PERSIST_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
@@ -68,10 +71,11 @@ pub(crate) const BINDINGS_SYNC_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const RECEIVE_READY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the response to `Receive`, for plugins that ask the host to wait for that response (`reply_sync`).
 pub(crate) const RECEIVE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of `Receive` messages that one plugin has in progress. The Go kit drops a message if 2,000 others are in progress. This limit is
-/// lower, to leave room for messages that take longer than expected.
+/// Maximum number of `Receive` messages that one plugin has in progress. The Go kit drops a message if 2,000 others are
+/// in progress. This limit is lower, to leave room for messages that take longer than expected.
 pub(crate) const RECEIVE_IN_PROGRESS_MAX: usize = 1_800;
-/// Minimum interval between two messages to the same user. The Go kit handles messages in parallel, so the second one could overtake the first.
+/// Minimum interval between two messages to the same user. The Go kit handles messages in parallel, so the second one
+/// could overtake the first.
 pub(crate) const RECEIVE_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Maximum number of `Receive` messages that are queued for all plugins. Further ones are dropped.
 pub(crate) const RECEIVE_QUEUED_MAX: usize = 10_000;
@@ -132,7 +136,8 @@ pub(crate) const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Nice value of plugins, so that the daemons of the node have priority.
 pub(crate) const PLUGIN_NICE_VALUE: i32 = 5;
 
-/// Maximum rate at which the stdout or stderr of a plugin is read. A plugin that prints faster is slowed down. Unit: bytes per second.
+/// Maximum rate at which the stdout or stderr of a plugin is read. A plugin that prints faster is slowed down. Unit:
+/// bytes per second.
 pub(crate) const OUTPUT_BYTES_PER_S: usize = 1 << 20;
 /// Time limit for reading the remaining output of a process after its end.
 pub(crate) const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
@@ -143,7 +148,8 @@ pub(crate) const OUTPUT_LINES_MAX: usize = 200;
 /// Maximum number of output lines of one plugin that are logged in a second.
 pub(crate) const LINES_LOGGED_PER_S: u32 = 50;
 
-/// The host answers a `Send` request at least this long before the worker's deadline, so that the response arrives in time.
+/// The host answers a `Send` request at least this long before the worker's deadline, so that the response arrives in
+/// time.
 pub(crate) const HOOK_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Maximum size of a downloaded program. Unit: bytes.

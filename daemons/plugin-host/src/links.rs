@@ -1,5 +1,5 @@
-//! Links between the plugin host and the workers. Workers ask whether a message may be stored, and pass on messages for users who are bound to
-//! plugins. The host sends the responses, and tells the workers which messages the plugins need.
+//! Links between the plugin host and the workers. Workers ask whether a message may be stored, and pass on messages for
+//! users who are bound to plugins. The host sends the responses, and tells the workers which messages the plugins need.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,7 +13,9 @@ use wk_link::hook_responses::HookResponder;
 use wk_link::item::{Encoder, Receivers, SendHook, UserBindings};
 use wk_link::ring::Window;
 use wk_link::sender::Preamble;
-use wk_link::{Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent};
+use wk_link::{
+    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent,
+};
 use wk_rpc::backoff::Backoff;
 use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
@@ -51,7 +53,8 @@ impl Handler for ItemHandler {
     }
 }
 
-/// Tells workers whether any plugin wants to see messages before they are stored. It is the first item that a restarted worker gets.
+/// Tells workers whether any plugin wants to see messages before they are stored. It is the first item that a restarted
+/// worker gets.
 #[derive(Debug, Default)]
 struct SendHookFlag(AtomicBool);
 
@@ -89,7 +92,8 @@ impl BoundUsers {
 
 impl Preamble for BoundUsers {
     fn items(&self, _target: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
-        // Send nothing until the bindings are loaded. Meanwhile a push worker keeps the list from the previous run of the host, or waits for one.
+        // Send nothing until the bindings are loaded. Meanwhile a push worker keeps the list from the previous run of
+        // the host, or waits for one.
         if self.0.bindings().subscribe().borrow().0 == 0 {
             return Vec::new();
         }
@@ -109,7 +113,12 @@ pub(crate) struct Links {
 
 impl Links {
     /// Starts the links and the link server. They end with `stop`.
-    pub(crate) fn start(context: &Context, host: &Host, tasks: &TaskTracker, stop: &CancellationToken) -> (Self, LinkServer) {
+    pub(crate) fn start(
+        context: &Context,
+        host: &Host,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> (Self, LinkServer) {
         let (send_hook_flag, hook_responder) = (Arc::<SendHookFlag>::default(), HookResponder::default());
         let bound_users = Arc::new(BoundUsers(host.clone()));
         let start_links = |pool, preamble: Arc<dyn Preamble>| {
@@ -142,7 +151,8 @@ impl Links {
     pub(crate) async fn sync_send_hook(&self, host: &Host) {
         let mut changes = host.watch_changes();
         loop {
-            let has_send_plugin = host.registry().by_priority(Method::Send).iter().any(|plugin| plugin.active_conn().is_some());
+            let has_send_plugin =
+                host.registry().by_priority(Method::Send).iter().any(|plugin| plugin.active_conn().is_some());
             self.set_send_hook(has_send_plugin || !host.config().required.is_empty());
             if changes.changed().await.is_err() {
                 return;
@@ -158,7 +168,12 @@ impl Links {
         let body = self.send_hook_flag.encode_item();
         for links in [&self.user_links, &self.channel_links] {
             for slot in links.slots() {
-                let item = Outgoing { bucket: Bucket::default(), kind: Kind::SendHook, body: body.clone(), keep: Keep::UntilReceived };
+                let item = Outgoing {
+                    bucket: Bucket::default(),
+                    kind: Kind::SendHook,
+                    body: body.clone(),
+                    keep: Keep::UntilReceived,
+                };
                 links.push_to_slot(slot, item, 0);
             }
         }

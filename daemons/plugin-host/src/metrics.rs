@@ -36,10 +36,14 @@ impl PluginMetrics {
                 LATENCY_BUCKETS_S,
                 method,
             ),
-            waiting_messages: metrics
-                .gauge("wk_plugin_host_waiting_messages", "Stored messages that plugins have not accepted yet (PersistAfter)."),
-            unreadable_entries: metrics
-                .counter("wk_plugin_host_unreadable_total", "Records of stored messages that could not be read for plugins."),
+            waiting_messages: metrics.gauge(
+                "wk_plugin_host_waiting_messages",
+                "Stored messages that plugins have not accepted yet (PersistAfter).",
+            ),
+            unreadable_entries: metrics.counter(
+                "wk_plugin_host_unreadable_total",
+                "Records of stored messages that could not be read for plugins.",
+            ),
         }
     }
 }

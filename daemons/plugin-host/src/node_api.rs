@@ -1,4 +1,5 @@
-//! Client of this node's HTTP API, used to carry out requests from plugins. The API treats a message from a plugin like one from a backend.
+//! Client of this node's HTTP API, used to carry out requests from plugins. The API treats a message from a plugin like
+//! one from a backend.
 
 use std::time::Duration;
 
@@ -23,7 +24,8 @@ struct ErrorBody {
 pub(crate) struct NodeApi(pub(crate) ApiHttpClient);
 
 impl NodeApi {
-    /// Sends a POST request, which must be idempotent. It is retried if the outcome is unknown, for example because the api process has ended.
+    /// Sends a POST request, which must be idempotent. It is retried if the outcome is unknown, for example because the
+    /// api process has ended.
     pub(crate) async fn post<T: DeserializeOwned>(&self, path: &str, body: &Value) -> Result<T, RequestError> {
         self.call("POST", path, body.to_string()).await
     }
@@ -35,7 +37,8 @@ impl NodeApi {
 
     async fn call<T: DeserializeOwned>(&self, method: &str, target: &str, body: String) -> Result<T, RequestError> {
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
-        let request = pb::Request { method: method.into(), target: target.into(), headers: Vec::new(), body: body.into() };
+        let request =
+            pb::Request { method: method.into(), target: target.into(), headers: Vec::new(), body: body.into() };
         let response = loop {
             match self.0.call(request.clone(), deadline.saturating_duration_since(Instant::now())).await {
                 Err(HttpError::UnknownOutcome(reason)) if Instant::now() < deadline => {

@@ -1,4 +1,5 @@
-//! Queue of frames for a plugin. Responses to heartbeats skip the queue, because a plugin disconnects if it gets no answer for two seconds.
+//! Queue of frames for a plugin. Responses to heartbeats skip the queue, because a plugin disconnects if it gets no
+//! answer for two seconds.
 
 use std::collections::VecDeque;
 

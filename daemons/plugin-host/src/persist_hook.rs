@@ -1,8 +1,9 @@
-//! `PersistAfter`: sends every stored message to the plugins that ask for it, at least once, even after crashes (`docs/protocol/plugins.md` §7.4).
+//! `PersistAfter`: sends every stored message to the plugins that ask for it, at least once, even after crashes
+//! (`docs/protocol/plugins.md` §7.4).
 //!
-//! Each of these plugins has its own cursor in the *journal*, the cluster's log of stored messages. A *feed* is a task that reads the journal and
-//! delivers the batches. The cursor advances when the plugin answers. So batches are always sent as requests, even to plugins that asked for one-way
-//! messages. The Go kit answers such requests in both cases.
+//! Each of these plugins has its own cursor in the *journal*, the cluster's log of stored messages. A *feed* is a task
+//! that reads the journal and delivers the batches. The cursor advances when the plugin answers. So batches are always
+//! sent as requests, even to plugins that asked for one-way messages. The Go kit answers such requests in both cases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_journal::{
-    Batch, BatchLimits, Consumer, ConsumerConfig, Consumers, DeadLetterPolicy, Failure, FailureKind, FeedMetrics, Message, Registration,
-    Replay, Subscription, TaskScope,
+    Batch, BatchLimits, Consumer, ConsumerConfig, Consumers, DeadLetterPolicy, Failure, FailureKind, FeedMetrics,
+    Message, Registration, Replay, Subscription, TaskScope,
 };
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as cluster;
@@ -29,7 +30,8 @@ use wk_rpc::backoff::Backoff;
 use crate::conn::CallError;
 use crate::host::Host;
 use crate::limits::{
-    PERSIST_BYTES_MAX, PERSIST_MESSAGES_MAX, PERSIST_READY_TIMEOUT, PERSIST_REFUSALS_MAX, PERSIST_RETENTION, PERSIST_TIMEOUT,
+    PERSIST_BYTES_MAX, PERSIST_MESSAGES_MAX, PERSIST_READY_TIMEOUT, PERSIST_REFUSALS_MAX, PERSIST_RETENTION,
+    PERSIST_TIMEOUT,
 };
 use crate::registry::Method;
 
@@ -51,14 +53,20 @@ fn replay_consumer_name(plugin_no: &str) -> String {
     wk_journal::replay::consumer_name(&consumer_name(plugin_no))
 }
 
-/// Runs feeds for each plugin with `PersistAfter`, from its first registration until it is removed. `replay_for` is how long delivered messages are
-/// kept for replays.
-pub(crate) async fn manage_subscriptions(host: Host, cluster: ClusterDataClient, replay_for: Duration, stop: CancellationToken) {
+/// Runs feeds for each plugin with `PersistAfter`, from its first registration until it is removed. `replay_for` is how
+/// long delivered messages are kept for replays.
+pub(crate) async fn manage_subscriptions(
+    host: Host,
+    cluster: ClusterDataClient,
+    replay_for: Duration,
+    stop: CancellationToken,
+) {
     let scope = TaskScope { tasks: TaskTracker::new(), stop: stop.clone() };
     let consumers = Consumers::new(Arc::new(cluster), &scope.tasks, &stop);
     let mut changes = host.watch_changes();
     let mut backoff = Backoff::default();
-    let mut retention = ReplayRetention { consumers: consumers.clone(), duration: replay_for, task: None, cursors_removed: false };
+    let mut retention =
+        ReplayRetention { consumers: consumers.clone(), duration: replay_for, task: None, cursors_removed: false };
     while !stop.is_cancelled() {
         changes.mark_unchanged();
         let subscribers: Vec<String> = host
@@ -68,7 +76,8 @@ pub(crate) async fn manage_subscriptions(host: Host, cluster: ClusterDataClient,
             .map(|plugin| plugin.record.no.clone())
             .collect();
         let mut retry_after = None;
-        let added: Vec<_> = subscribers.iter().filter(|plugin_no| !host.subscriptions().contains_key(*plugin_no)).cloned().collect();
+        let added: Vec<_> =
+            subscribers.iter().filter(|plugin_no| !host.subscriptions().contains_key(*plugin_no)).cloned().collect();
         for plugin_no in added {
             match subscribe(&host, &consumers, &plugin_no, &stop).await {
                 Ok(subscription) => {
@@ -81,7 +90,8 @@ pub(crate) async fn manage_subscriptions(host: Host, cluster: ClusterDataClient,
                 }
             }
         }
-        let removed: Vec<_> = host.subscriptions().keys().filter(|plugin_no| !subscribers.contains(plugin_no)).cloned().collect();
+        let removed: Vec<_> =
+            host.subscriptions().keys().filter(|plugin_no| !subscribers.contains(plugin_no)).cloned().collect();
         for plugin_no in removed {
             let subscription = host.subscriptions().remove(&plugin_no);
             if let Some(subscription) = subscription {
@@ -108,8 +118,8 @@ pub(crate) async fn manage_subscriptions(host: Host, cluster: ClusterDataClient,
     scope.tasks.wait().await;
 }
 
-/// Removes the cursors of removed plugins, so that the journal keeps no messages for them. Also completes removals that a crash has interrupted.
-/// Returns false if it must be retried.
+/// Removes the cursors of removed plugins, so that the journal keeps no messages for them. Also completes removals that
+/// a crash has interrupted. Returns false if it must be retried.
 async fn finish_removals(host: &Host, consumers: &Consumers, subscribers: &[String]) -> bool {
     let pending = host.pending_removals().await.unwrap_or_else(|err| {
         tracing::warn!(%err, "records of plugins cannot be read");
@@ -118,7 +128,8 @@ async fn finish_removals(host: &Host, consumers: &Consumers, subscribers: &[Stri
     let mut all_done = true;
     for plugin_no in pending {
         // If the plugin has registered again, keep its cursors, so that it continues where it stopped.
-        let result = if subscribers.contains(&plugin_no) { Ok(()) } else { remove_cursors(consumers, &plugin_no).await };
+        let result =
+            if subscribers.contains(&plugin_no) { Ok(()) } else { remove_cursors(consumers, &plugin_no).await };
         let finished = match result {
             Ok(()) => host.finish_removal(plugin_no.clone()).await.map_err(|err| err.to_string()),
             Err(err) => Err(err.to_string()),
@@ -154,7 +165,9 @@ impl ReplayRetention {
                 let duration = self.duration;
                 let stop = scope.stop.child_token();
                 let task_stop = stop.clone();
-                let task = scope.tasks.spawn(async move { consumers.retain_for(RETENTION_CONSUMER, duration, &task_stop).await });
+                let task = scope
+                    .tasks
+                    .spawn(async move { consumers.retain_for(RETENTION_CONSUMER, duration, &task_stop).await });
                 (self.task, self.cursors_removed) = (Some((stop, task)), false);
             }
             return true;
@@ -166,8 +179,11 @@ impl ReplayRetention {
         }
         if !self.cursors_removed {
             // Cancel-safe: the next run of the host removes any cursors that are left.
-            self.cursors_removed =
-                scope.stop.run_until_cancelled(self.consumers.remove(RETENTION_CONSUMER)).await.is_some_and(|removed| removed.is_ok());
+            self.cursors_removed = scope
+                .stop
+                .run_until_cancelled(self.consumers.remove(RETENTION_CONSUMER))
+                .await
+                .is_some_and(|removed| removed.is_ok());
         }
         self.cursors_removed
     }
@@ -186,10 +202,11 @@ pub(crate) struct PersistSubscription {
 }
 
 impl PersistSubscription {
-    /// Sends the messages that were stored since `from_ms` again, in parallel with new ones. Returns the time of the oldest message that is still
-    /// kept. Unit: ms since 1970.
+    /// Sends the messages that were stored since `from_ms` again, in parallel with new ones. Returns the time of the
+    /// oldest message that is still kept. Unit: ms since 1970.
     pub(crate) async fn start_replay(&self, from_ms: u64) -> Result<u64, wk_rpc::CallError> {
-        let start = |registration, _| start_replay_feeds(registration, &self.consumer, self.config.clone(), &self.scope);
+        let start =
+            |registration, _| start_replay_feeds(registration, &self.consumer, self.config.clone(), &self.scope);
         self.replay.begin(from_ms, start).await
     }
 
@@ -220,12 +237,21 @@ async fn subscribe(
     let registration = consumers.register(&consumer_name(plugin_no)).await?;
     let unfinished = consumers.unfinished_replay(&replay_consumer_name(plugin_no)).await?;
     let scope = TaskScope { tasks: TaskTracker::new(), stop: stop.child_token() };
-    let consumer = Arc::new(PersistConsumer { host: host.clone(), plugin_no: plugin_no.to_owned(), stop: scope.stop.clone() });
-    let batch_limits = BatchLimits { messages_max: PERSIST_MESSAGES_MAX, bytes_max: PERSIST_BYTES_MAX, linger: Duration::ZERO };
-    let metrics = FeedMetrics { pending: host.metrics().waiting_messages.clone(), unreadable: host.metrics().unreadable_entries.clone() };
+    let consumer =
+        Arc::new(PersistConsumer { host: host.clone(), plugin_no: plugin_no.to_owned(), stop: scope.stop.clone() });
+    let batch_limits =
+        BatchLimits { messages_max: PERSIST_MESSAGES_MAX, bytes_max: PERSIST_BYTES_MAX, linger: Duration::ZERO };
+    let metrics = FeedMetrics {
+        pending: host.metrics().waiting_messages.clone(),
+        unreadable: host.metrics().unreadable_entries.clone(),
+    };
     let event = Method::PersistAfter.name().to_owned();
-    let dead_letter_policy =
-        DeadLetterPolicy { refusals_max: PERSIST_REFUSALS_MAX, retention: PERSIST_RETENTION, endpoint: consumer_name(plugin_no), event };
+    let dead_letter_policy = DeadLetterPolicy {
+        refusals_max: PERSIST_REFUSALS_MAX,
+        retention: PERSIST_RETENTION,
+        endpoint: consumer_name(plugin_no),
+        event,
+    };
     let config = ConsumerConfig { batch_limits, dead_letter_policy, metrics };
     let live = registration.start(Arc::clone(&consumer) as Arc<dyn Consumer>, config.clone(), &scope);
     let unfinished = unfinished.map(|resumed| start_replay_feeds(resumed, &consumer, config.clone(), &scope));
@@ -252,15 +278,20 @@ impl PersistConsumer {
     pub(crate) async fn send_batch(&self, batch: &Batch<'_>, ready_timeout: Duration) -> Result<(), Failure> {
         let ready = timeout(ready_timeout, self.host.wait_ready_plugin(&self.plugin_no));
         let Some(Ok(plugin)) = self.stop.run_until_cancelled(ready).await else {
-            return Err(Failure { kind: FailureKind::Unavailable, reason: "the plugin is away".into(), retry_after: None });
+            return Err(Failure {
+                kind: FailureKind::Unavailable,
+                reason: "the plugin is away".into(),
+                retry_after: None,
+            });
         };
         let mut channels: BTreeMap<(&str, u32), Vec<&Message>> = BTreeMap::new();
         for message in &batch.messages {
             channels.entry((&message.channel.id, message.channel.r#type)).or_default().push(message);
         }
         let deadline = Instant::now() + PERSIST_TIMEOUT;
-        let calls =
-            channels.into_values().map(|messages| self.host.call(&plugin, Method::PersistAfter, self::encode_batch(&messages), deadline));
+        let calls = channels
+            .into_values()
+            .map(|messages| self.host.call(&plugin, Method::PersistAfter, self::encode_batch(&messages), deadline));
         let responses: Result<Vec<Bytes>, CallError> = join_all(calls).await.into_iter().collect();
         responses.map(drop).map_err(|err| to_failure(&err))
     }
@@ -271,13 +302,19 @@ impl Consumer for PersistConsumer {
     fn decode_entry(&self, entry: &cluster::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone()?);
         let message = |stored_message: &StoredMessage<'_>| {
-            Message::new(entry, &channel, stored_message, 0, to_plugin_message(&channel, stored_message).encode_to_vec().into())
+            Message::new(
+                entry,
+                &channel,
+                stored_message,
+                0,
+                to_plugin_message(&channel, stored_message).encode_to_vec().into(),
+            )
         };
         Some(StoredMessage::read_all(&entry.records).ok()?.iter().map(message).collect())
     }
 
-    /// Returns an error if the plugin stays unavailable, instead of waiting forever. The feed can then skip messages that are too old, and also newer
-    /// ones if the disk is nearly full.
+    /// Returns an error if the plugin stays unavailable, instead of waiting forever. The feed can then skip messages
+    /// that are too old, and also newer ones if the disk is nearly full.
     async fn consume(&self, batch: &Batch<'_>) -> Result<(), Failure> {
         self.send_batch(batch, PERSIST_READY_TIMEOUT).await
     }
@@ -350,7 +387,8 @@ mod tests {
     use crate::socket::SocketAddress;
 
     fn message(channel: &Arc<cluster::ChannelRef>, seq: u64) -> Message {
-        let body = kit::Message { message_seq: seq, payload: "hi".into(), ..kit::Message::default() }.encode_to_vec().into();
+        let body =
+            kit::Message { message_seq: seq, payload: "hi".into(), ..kit::Message::default() }.encode_to_vec().into();
         Message {
             channel: Arc::clone(channel),
             seq,
@@ -401,7 +439,9 @@ mod tests {
     async fn respond(conn: &Conn, status: Status) {
         let mut bytes = BytesMut::new();
         conn.outbox().next_batch(&mut bytes).await;
-        let Some(Frame::Content(kind, content)) = frames::decode(&mut bytes, 1 << 20).unwrap() else { unreachable!("a request") };
+        let Some(Frame::Content(kind, content)) = frames::decode(&mut bytes, 1 << 20).unwrap() else {
+            unreachable!("a request")
+        };
         let Ok(Envelope::Request { id, .. }) = Envelope::decode(kind, content) else { unreachable!("a request") };
         assert!(conn.complete_call(id, status, Bytes::from_static(b"the database is down")));
     }
@@ -416,7 +456,8 @@ mod tests {
         let batch = Batch::new(&messages);
         assert_eq!(consumer.consume(&batch).await.unwrap_err().kind, FailureKind::Unavailable);
         let conn = Conn::new(None, Arc::clone(host.request_ids()));
-        let info = kit::PluginInfo { no: "a".into(), methods: vec!["PersistAfter".into()], ..kit::PluginInfo::default() };
+        let info =
+            kit::PluginInfo { no: "a".into(), methods: vec!["PersistAfter".into()], ..kit::PluginInfo::default() };
         host.register(&conn, "a", info).unwrap();
         for _ in 0..2 * PERSIST_REFUSALS_MAX {
             let (refused, ()) = tokio::join!(consumer.consume(&batch), respond(&conn, Status::ERROR));

@@ -1,9 +1,9 @@
 //! Plugin programs: files and processes.
 //!
-//! [`watcher`] watches the plugin folder, and [`scanner`] detects changed files. For each file, [`manager`] has a [`program`] and a *runner*, the
-//! task that supervises its process ([`runner`]). The runner starts the process through [`exec`], reads its [`output`], limits its memory
-//! ([`proc`]), and restarts it after a delay ([`backoff`]). [`symlinks`] gives plugins access to the files next to their programs. [`install`] downloads
-//! programs.
+//! [`watcher`] watches the plugin folder, and [`scanner`] detects changed files. For each file, [`manager`] has a
+//! [`program`] and a *runner*, the task that supervises its process ([`runner`]). The runner starts the process through
+//! [`exec`], reads its [`output`], limits its memory ([`proc`]), and restarts it after a delay ([`backoff`]).
+//! [`symlinks`] gives plugins access to the files next to their programs. [`install`] downloads programs.
 
 mod backoff;
 pub mod exec;
@@ -41,7 +41,8 @@ pub(crate) trait Programs: Debug + Send + Sync {
     async fn on_enabled_changed(&self, plugin_no: &str) -> Result<(), Status>;
     /// Returns the last output lines.
     async fn recent_output(&self, plugin_no: &str, lines: usize) -> Result<Vec<String>, Status>;
-    /// Ends the process of a plugin, which was already asked to stop, and deletes its program. With `purge` it also deletes the plugin's data.
+    /// Ends the process of a plugin, which was already asked to stop, and deletes its program. With `purge` it also
+    /// deletes the plugin's data.
     async fn uninstall(&self, plugin_no: &str, purge: bool) -> Result<(), Status>;
     /// Downloads a program and returns its name.
     async fn install(&self, url: &str) -> Result<String, Status>;

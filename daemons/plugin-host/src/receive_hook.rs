@@ -1,7 +1,8 @@
-//! `Receive` hook: if a user is bound to a plugin and is offline, the plugin answers that user's messages (`docs/protocol/plugins.md` §7.3).
+//! `Receive` hook: if a user is bound to a plugin and is offline, the plugin answers that user's messages
+//! (`docs/protocol/plugins.md` §7.3).
 //!
-//! Push workers report which receivers of a message were offline. The host passes the message to the plugin, and normally does not wait for a
-//! response. The plugin sends its answer as a new message.
+//! Push workers report which receivers of a message were offline. The host passes the message to the plugin, and
+//! normally does not wait for a response. The plugin sends its answer as a new message.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -21,7 +22,9 @@ use crate::calls::ReadyPlugin;
 use crate::envelope::Envelope;
 use crate::host::Host;
 use crate::lanes::Lanes;
-use crate::limits::{RECEIVE_DEDUP_CAPACITY, RECEIVE_INTERVAL_MIN, RECEIVE_QUEUED_MAX, RECEIVE_READY_TIMEOUT, RECEIVE_REPLY_TIMEOUT};
+use crate::limits::{
+    RECEIVE_DEDUP_CAPACITY, RECEIVE_INTERVAL_MIN, RECEIVE_QUEUED_MAX, RECEIVE_READY_TIMEOUT, RECEIVE_REPLY_TIMEOUT,
+};
 use crate::registry::Method;
 
 /// Type of a message frame that contains a [`kit::RecvPacket`] and needs no answer.
@@ -88,7 +91,8 @@ impl ReceiveHookHandler {
     pub(crate) fn handle_item(&self, body: &[u8]) -> bool {
         let Ok(offline) = OfflineNotice::decode(body) else { return false };
         let bindings = self.host.bindings().get();
-        // Ignore messages from users who are themselves bound to a plugin, because two plugins could answer each other forever.
+        // Ignore messages from users who are themselves bound to a plugin, because two plugins could answer each other
+        // forever.
         if bindings.contains_key(offline.message.from_uid) && !self.host.config().bot_to_bot {
             return true;
         }
@@ -110,8 +114,9 @@ impl ReceiveHookHandler {
                 payload: Bytes::copy_from_slice(offline.message.payload),
             };
             self.queued.fetch_add(1, Ordering::Relaxed);
-            if let Some(first) =
-                self.lanes.start_or_enqueue(uid.to_owned(), QueuedMessage { packet: packet.encode_to_vec().into(), deadline })
+            if let Some(first) = self
+                .lanes
+                .start_or_enqueue(uid.to_owned(), QueuedMessage { packet: packet.encode_to_vec().into(), deadline })
             {
                 let (handler, uid) = (self.clone(), uid.to_owned());
                 self.host.tasks().spawn(async move { handler.drain_lane(uid, first).await });
@@ -168,8 +173,8 @@ impl ReceiveHookHandler {
         }
     }
 
-    /// Returns the plugin that answers for this user: the ready plugin with the highest priority. The flag in [`PluginLookup::Ready`] is true if the host
-    /// must wait for the plugin's response.
+    /// Returns the plugin that answers for this user: the ready plugin with the highest priority. The flag in
+    /// [`PluginLookup::Ready`] is true if the host must wait for the plugin's response.
     fn find_plugin(&self, uid: &str) -> PluginLookup {
         let bindings = self.host.bindings().get();
         let Some(plugins) = bindings.get(uid) else { return PluginLookup::NotBound };
@@ -185,7 +190,11 @@ impl ReceiveHookHandler {
             if let Ok(conn) = plugin.ready_conn(Instant::now())
                 && best.as_ref().is_none_or(|(priority, ..)| record.priority > *priority)
             {
-                best = Some((record.priority, ReadyPlugin { plugin_no: record.no.clone(), conn: conn.clone() }, record.reply_sync));
+                best = Some((
+                    record.priority,
+                    ReadyPlugin { plugin_no: record.no.clone(), conn: conn.clone() },
+                    record.reply_sync,
+                ));
             }
         }
         match best {
@@ -198,7 +207,8 @@ impl ReceiveHookHandler {
     async fn send(&self, target: &ReadyPlugin, packet: Bytes, reply_sync: bool) {
         let started_at = Instant::now();
         let result = if reply_sync {
-            // The Go kit never answers this request, so a timeout counts as success. Waiting keeps the messages in order.
+            // The Go kit never answers this request, so a timeout counts as success. Waiting keeps the messages in
+            // order.
             target.conn.call(Method::Receive.path(), packet, started_at + RECEIVE_REPLY_TIMEOUT).await.map(drop)
         } else {
             let timestamp_ms = u64::try_from(unix_ms()).unwrap_or(0);

@@ -1,5 +1,6 @@
-//! Limits the number of messages that a plugin has in progress, because the Go kit silently drops messages above its own limit. Plugins do not report
-//! when they have finished a message. So each message counts as in progress for a fixed time, the longest that it may take.
+//! Limits the number of messages that a plugin has in progress, because the Go kit silently drops messages above its
+//! own limit. Plugins do not report when they have finished a message. So each message counts as in progress for a
+//! fixed time, the longest that it may take.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,7 +16,8 @@ pub(crate) struct ReceiveLimiter {
 }
 
 impl ReceiveLimiter {
-    /// Reserves capacity for the next message, and returns the time at which to send it. `time_per_message`: longest time that a message may take.
+    /// Reserves capacity for the next message, and returns the time at which to send it. `time_per_message`: longest
+    /// time that a message may take.
     pub(crate) fn reserve(&mut self, now: Instant, time_per_message: Duration) -> Instant {
         let is_full = self.start_times.len() >= RECEIVE_IN_PROGRESS_MAX;
         let oldest = if is_full { self.start_times.pop_front() } else { None };
@@ -34,10 +36,17 @@ mod tests {
         let mut limiter = ReceiveLimiter::default();
         let now = Instant::now();
         let time_per_message = Duration::from_secs(10);
-        let delays: Vec<_> = (0..2 * RECEIVE_IN_PROGRESS_MAX + 1).map(|_| limiter.reserve(now, time_per_message) - now).collect();
+        let delays: Vec<_> =
+            (0..2 * RECEIVE_IN_PROGRESS_MAX + 1).map(|_| limiter.reserve(now, time_per_message) - now).collect();
         assert!(delays[..RECEIVE_IN_PROGRESS_MAX].iter().all(Duration::is_zero), "a burst goes at once");
-        assert!(delays[RECEIVE_IN_PROGRESS_MAX..2 * RECEIVE_IN_PROGRESS_MAX].iter().all(|delay| *delay == time_per_message));
+        assert!(
+            delays[RECEIVE_IN_PROGRESS_MAX..2 * RECEIVE_IN_PROGRESS_MAX].iter().all(|delay| *delay == time_per_message)
+        );
         assert_eq!(delays[2 * RECEIVE_IN_PROGRESS_MAX], 2 * time_per_message);
-        assert_eq!(limiter.reserve(now + 5 * time_per_message, time_per_message), now + 5 * time_per_message, "what is done makes room");
+        assert_eq!(
+            limiter.reserve(now + 5 * time_per_message, time_per_message),
+            now + 5 * time_per_message,
+            "what is done makes room"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! A *record* has the stored data of a plugin, including its configuration. It is kept even while the plugin is not running, as a JSON file in the
-//! data folder. Each node has its own records.
+//! A *record* has the stored data of a plugin, including its configuration. It is kept even while the plugin is not
+//! running, as a JSON file in the data folder. Each node has its own records.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -78,8 +78,10 @@ impl PluginRecord {
         self.priority = info.priority;
         self.methods = info.methods;
         self.reply_sync = info.reply_sync;
-        self.template =
-            fields.into_iter().map(|field| TemplateField { name: field.name, kind: field.r#type, label: field.label }).collect();
+        self.template = fields
+            .into_iter()
+            .map(|field| TemplateField { name: field.name, kind: field.r#type, label: field.label })
+            .collect();
         let changed = *self != previous;
         if changed {
             self.updated_at_ms = now_ms;
@@ -128,7 +130,8 @@ impl RecordStore {
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            let parsed = fs::read(&path).and_then(|text| serde_json::from_slice::<PluginRecord>(&text).map_err(io::Error::from));
+            let parsed =
+                fs::read(&path).and_then(|text| serde_json::from_slice::<PluginRecord>(&text).map_err(io::Error::from));
             match parsed {
                 Ok(record) if plugin_no_error(&record.no).is_none() => records.push(record),
                 Ok(_) => tracing::warn!(file = %path.display(), "record of a plugin has no valid plugin_no"),
@@ -150,8 +153,8 @@ impl RecordStore {
         File::open(&self.folder)?.sync_all()
     }
 
-    /// Removes a plugin's record, but leaves a marker file until [`Self::finish_removal`] is called. So the plugin's data in the cluster is removed even if the
-    /// host crashes first.
+    /// Removes a plugin's record, but leaves a marker file until [`Self::finish_removal`] is called. So the plugin's
+    /// data in the cluster is removed even if the host crashes first.
     pub(crate) fn remove(&self, plugin_no: &str) -> io::Result<()> {
         self.sync_folder(fs::rename(self.path(plugin_no), self.removed_marker_path(plugin_no)))
     }
@@ -171,7 +174,8 @@ impl RecordStore {
         self.sync_folder(fs::remove_file(self.removed_marker_path(plugin_no)))
     }
 
-    /// Syncs the folder after a file operation. "Not found" counts as success, because the operation may have been done before a crash.
+    /// Syncs the folder after a file operation. "Not found" counts as success, because the operation may have been done
+    /// before a crash.
     fn sync_folder(&self, result: io::Result<()>) -> io::Result<()> {
         match result {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
@@ -222,6 +226,10 @@ mod tests {
     fn plugin_no_must_be_a_valid_folder_name() {
         assert!(["wk.plugin.search", "机器人", "a b"].iter().all(|plugin_no| plugin_no_error(plugin_no).is_none()));
         let long = "x".repeat(58);
-        assert!(["", "..", ".a", "a/b", "a\\b", "a\0", long.as_str()].iter().all(|plugin_no| plugin_no_error(plugin_no).is_some()));
+        assert!(
+            ["", "..", ".a", "a/b", "a\\b", "a\0", long.as_str()]
+                .iter()
+                .all(|plugin_no| plugin_no_error(plugin_no).is_some())
+        );
     }
 }

@@ -1,11 +1,12 @@
 //! Plugins and their connections. Decides which connection gets calls. No I/O.
 //!
-//! A plugin may have several connections: it may reconnect before the end of the old connection is noticed, an old process may still be running, or a
-//! developer may start a second process. The newest connection is *active*. The others are *parked*: the host answers their heartbeats and requests, but
-//! does not call them. When the active connection ends, the newest parked one becomes active.
+//! A plugin may have several connections: it may reconnect before the end of the old connection is noticed, an old
+//! process may still be running, or a developer may start a second process. The newest connection is *active*. The
+//! others are *parked*: the host answers their heartbeats and requests, but does not call them. When the active
+//! connection ends, the newest parked one becomes active.
 //!
-//! Parked connections must not be closed. Their process would reconnect at once and become the active one. Then two processes would replace each
-//! other forever (`docs/protocol/plugins.md` §4.4).
+//! Parked connections must not be closed. Their process would reconnect at once and become the active one. Then two
+//! processes would replace each other forever (`docs/protocol/plugins.md` §4.4).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +66,8 @@ pub(crate) enum Unavailable {
     Unknown,
     Disabled,
     Offline,
-    /// The plugin's process has just started and is still initializing (warming up). It can be called at this time at the latest.
+    /// The plugin's process has just started and is still initializing (warming up). It can be called at this time at
+    /// the latest.
     WarmingUp(Instant),
 }
 
@@ -90,7 +92,8 @@ pub(crate) struct Plugin<C> {
     pub(crate) record: PluginRecord,
     /// Registered connections, oldest first.
     registrations: Vec<Registration<C>>,
-    /// Process id of the last connection that has ended, and the end of its warm-up time. If this process reconnects, it does not warm up again.
+    /// Process id of the last connection that has ended, and the end of its warm-up time. If this process reconnects,
+    /// it does not warm up again.
     last_process: Option<(Option<u32>, Instant)>,
     /// When the plugin was last connected. Unit: ms since 1970. 0: not since the start of the host.
     pub(crate) last_seen_ms: i64,
@@ -149,13 +152,18 @@ impl<C> Plugin<C> {
     /// Statistics of all methods, for operators.
     pub(crate) fn stats_to_proto(&self) -> impl Iterator<Item = pb::Calls> {
         let paused = |method| method == Method::Send && self.breaker.is_open();
-        Method::ALL.into_iter().zip(&self.stats).filter_map(move |(method, stats)| stats.to_proto(method, paused(method)))
+        Method::ALL
+            .into_iter()
+            .zip(&self.stats)
+            .filter_map(move |(method, stats)| stats.to_proto(method, paused(method)))
     }
 
     /// Returns a recent call error, for operators. Empty if there is none.
     pub(crate) fn recent_error(&self, now: Instant) -> String {
         let mut methods = Method::ALL.into_iter().zip(&self.stats);
-        methods.find_map(|(method, stats)| Some(format!("{}: {}", method.name(), stats.recent_error(now)?))).unwrap_or_default()
+        methods
+            .find_map(|(method, stats)| Some(format!("{}: {}", method.name(), stats.recent_error(now)?)))
+            .unwrap_or_default()
     }
 
     /// False while a plugin with `PersistAfter` has no cursor in the journal yet, and so could miss stored messages.
@@ -165,7 +173,9 @@ impl<C> Plugin<C> {
 
     /// Returns the time since the plugin was last connected. `None`: it is connected.
     pub(crate) fn offline_for(&self, now_ms: i64) -> Option<Duration> {
-        self.registrations.is_empty().then(|| Duration::from_millis(u64::try_from(now_ms - self.last_seen_ms).unwrap_or(0)))
+        self.registrations
+            .is_empty()
+            .then(|| Duration::from_millis(u64::try_from(now_ms - self.last_seen_ms).unwrap_or(0)))
     }
 
     /// Process id and start time of the active connection.
@@ -183,7 +193,8 @@ impl<C> Plugin<C> {
         }
     }
 
-    /// Returns the active connection, even if the plugin is warming up or disabled. Used to configure or stop the plugin.
+    /// Returns the active connection, even if the plugin is warming up or disabled. Used to configure or stop the
+    /// plugin.
     pub(crate) fn active_conn(&self) -> Option<&C> {
         self.registrations.last().map(|entry| &entry.conn)
     }
@@ -210,24 +221,33 @@ impl<C: Clone + PartialEq> Registry<C> {
         self.plugins.values()
     }
 
-    /// Registers a connection for the plugin `info.no`, which must be valid. A connection may register more than once. Returns true if the record has
-    /// changed.
-    pub(crate) fn register(&mut self, conn: &C, pid: Option<u32>, info: kit::PluginInfo, now: Instant, now_ms: i64) -> bool {
+    /// Registers a connection for the plugin `info.no`, which must be valid. A connection may register more than once.
+    /// Returns true if the record has changed.
+    pub(crate) fn register(
+        &mut self,
+        conn: &C,
+        pid: Option<u32>,
+        info: kit::PluginInfo,
+        now: Instant,
+        now_ms: i64,
+    ) -> bool {
         let plugin_no = info.no.clone();
         let is_known = self.plugins.contains_key(&plugin_no);
-        let plugin = self
-            .plugins
-            .entry(plugin_no.clone())
-            .or_insert_with(|| Plugin::new(PluginRecord { no: plugin_no, created_at_ms: now_ms, ..PluginRecord::default() }));
+        let plugin = self.plugins.entry(plugin_no.clone()).or_insert_with(|| {
+            Plugin::new(PluginRecord { no: plugin_no, created_at_ms: now_ms, ..PluginRecord::default() })
+        });
         let same_process = |other_pid: Option<u32>| pid.is_some() && other_pid == pid;
-        let same_process_warm_at = plugin.registrations.iter().find(|entry| same_process(entry.pid)).map(|entry| entry.warm_at);
-        let warm_at = same_process_warm_at
-            .or_else(|| plugin.last_process.filter(|(other_pid, _)| same_process(*other_pid)).map(|(_, warm_at)| warm_at));
+        let same_process_warm_at =
+            plugin.registrations.iter().find(|entry| same_process(entry.pid)).map(|entry| entry.warm_at);
+        let warm_at = same_process_warm_at.or_else(|| {
+            plugin.last_process.filter(|(other_pid, _)| same_process(*other_pid)).map(|(_, warm_at)| warm_at)
+        });
         if warm_at.is_none() {
             // This is a new process, so clear the call errors of the previous one.
             plugin.stats.iter_mut().for_each(|stats| stats.set_last_error(None));
         }
-        let connected_at_ms = plugin.registrations.iter().find(|entry| entry.conn == *conn).map_or(now_ms, |entry| entry.connected_at_ms);
+        let connected_at_ms =
+            plugin.registrations.iter().find(|entry| entry.conn == *conn).map_or(now_ms, |entry| entry.connected_at_ms);
         plugin.registrations.retain(|entry| entry.conn != *conn);
         plugin.registrations.push(Registration {
             conn: conn.clone(),
@@ -250,12 +270,16 @@ impl<C: Clone + PartialEq> Registry<C> {
         }
     }
 
-    /// Removes and returns the connections of the processes whose id matches `is_match`, so that they get no more calls.
+    /// Removes and returns the connections of the processes whose id matches `is_match`, so that they get no more
+    /// calls.
     pub(crate) fn unregister_processes(&mut self, is_match: impl Fn(u32) -> bool) -> Vec<C> {
         let registrations = self.plugins.values_mut().map(|plugin| &mut plugin.registrations);
         registrations
             .flat_map(|registrations| {
-                registrations.extract_if(.., |entry| entry.pid.is_some_and(&is_match)).map(|entry| entry.conn).collect::<Vec<_>>()
+                registrations
+                    .extract_if(.., |entry| entry.pid.is_some_and(&is_match))
+                    .map(|entry| entry.conn)
+                    .collect::<Vec<_>>()
             })
             .collect()
     }
@@ -278,8 +302,8 @@ impl<C: Clone + PartialEq> Registry<C> {
         self.plugins.remove(plugin_no);
     }
 
-    /// True if a connection that has not registered may be closed, which makes the plugin reconnect. At most `max` connections of a plugin are closed
-    /// within `window`.
+    /// True if a connection that has not registered may be closed, which makes the plugin reconnect. At most `max`
+    /// connections of a plugin are closed within `window`.
     pub(crate) fn try_count_close(&mut self, plugin_no: &str, now: Instant, max: usize, window: Duration) -> bool {
         let Some(plugin) = self.plugins.get_mut(plugin_no) else { return true };
         plugin.forced_closes.retain(|closed_at| now < *closed_at + window);
@@ -290,10 +314,11 @@ impl<C: Clone + PartialEq> Registry<C> {
         is_allowed
     }
 
-    /// Returns the enabled plugins that implement `method`, in the order in which they are asked. Plugins with equal priority are ordered by
-    /// `plugin_no`.
+    /// Returns the enabled plugins that implement `method`, in the order in which they are asked. Plugins with equal
+    /// priority are ordered by `plugin_no`.
     pub(crate) fn by_priority(&self, method: Method) -> Vec<&Plugin<C>> {
-        let mut plugins: Vec<_> = self.iter().filter(|plugin| plugin.record.enabled && plugin.implements(method)).collect();
+        let mut plugins: Vec<_> =
+            self.iter().filter(|plugin| plugin.record.enabled && plugin.implements(method)).collect();
         plugins.sort_by_key(|plugin| match self.config.order {
             PluginOrder::Desc => -i64::from(plugin.record.priority),
             PluginOrder::Legacy => plugin.record.priority.into(),
@@ -307,13 +332,19 @@ impl Registry<Conn> {
     ///
     /// # Errors
     /// `plugin_no` of the first plugin in `required` that cannot be called.
-    pub(crate) fn send_hook_plugins<'a>(&self, required: &'a [String], now: Instant) -> Result<Vec<ReadyPlugin>, &'a str> {
-        let is_unavailable = |plugin_no: &&String| self.get(plugin_no).is_none_or(|plugin| plugin.ready_conn(now).is_err());
+    pub(crate) fn send_hook_plugins<'a>(
+        &self,
+        required: &'a [String],
+        now: Instant,
+    ) -> Result<Vec<ReadyPlugin>, &'a str> {
+        let is_unavailable =
+            |plugin_no: &&String| self.get(plugin_no).is_none_or(|plugin| plugin.ready_conn(now).is_err());
         if let Some(missing) = required.iter().find(is_unavailable) {
             return Err(missing);
         }
-        let to_ready =
-            |plugin: &Plugin<Conn>| Some(ReadyPlugin { plugin_no: plugin.record.no.clone(), conn: plugin.ready_conn(now).ok()?.clone() });
+        let to_ready = |plugin: &Plugin<Conn>| {
+            Some(ReadyPlugin { plugin_no: plugin.record.no.clone(), conn: plugin.ready_conn(now).ok()?.clone() })
+        };
         Ok(self.by_priority(Method::Send).into_iter().filter_map(to_ready).collect())
     }
 }
@@ -375,7 +406,8 @@ mod tests {
 
     #[test]
     fn plugins_are_ordered_by_priority_then_plugin_no() {
-        let vectors: serde_json::Value = serde_json::from_str(include_str!("../testdata/protocol/vectors.json")).unwrap();
+        let vectors: serde_json::Value =
+            serde_json::from_str(include_str!("../testdata/protocol/vectors.json")).unwrap();
         let order = &vectors["hook_order"];
         let (mut registry, now) = registry();
         for (conn, plugin) in (0..).zip(order["plugins"].as_array().unwrap()) {

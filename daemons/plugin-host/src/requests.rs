@@ -28,7 +28,13 @@ impl RequestError {
 }
 
 /// Answers a request from the plugin `caller`. The plugin waits at most five seconds for the response.
-pub(crate) async fn dispatch(host: &Host, conn: &Conn, caller: &str, path: &str, body: Bytes) -> Result<Bytes, RequestError> {
+pub(crate) async fn dispatch(
+    host: &Host,
+    conn: &Conn,
+    caller: &str,
+    path: &str,
+    body: Bytes,
+) -> Result<Bytes, RequestError> {
     match path {
         "/message/send" => encode(messages::send(host, decode(body)?).await?),
         "/channel/messages" => encode(messages::channel_messages(host, decode(body)?).await?),

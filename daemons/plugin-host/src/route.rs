@@ -13,18 +13,27 @@ use crate::host::Host;
 use crate::registry::Method;
 
 /// Headers that apply to a single connection, and so must not be forwarded.
-const HOP_BY_HOP: [&str; 8] =
-    ["connection", "keep-alive", "proxy-authenticate", "proxy-authorization", "te", "trailer", "transfer-encoding", "upgrade"];
+const HOP_BY_HOP: [&str; 8] = [
+    "connection",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
 
-/// Sends a request to a plugin. Header names are converted to the form that plugins expect. Headers that apply only to one connection are removed
-/// from the request and the response.
+/// Sends a request to a plugin. Header names are converted to the form that plugins expect. Headers that apply only to
+/// one connection are removed from the request and the response.
 pub(crate) async fn call_route(
     host: &Host,
     plugin: &ReadyPlugin,
     mut request: kit::HttpRequest,
     deadline: Instant,
 ) -> Result<kit::HttpResponse, CallError> {
-    request.headers = strip_hop_by_hop(request.headers).map(|(name, value)| (canonical_header_name(&name), value)).collect();
+    request.headers =
+        strip_hop_by_hop(request.headers).map(|(name, value)| (canonical_header_name(&name), value)).collect();
     let response = host.call(plugin, Method::Route, request.encode_to_vec().into(), deadline).await?;
     let mut response = kit::HttpResponse::decode(response).map_err(|_| CallError::BadResponse)?;
     response.headers = strip_hop_by_hop(response.headers).collect();
@@ -50,8 +59,8 @@ pub(crate) fn to_plugin_request(request: pb::RouteRequest) -> kit::HttpRequest {
     kit::HttpRequest { method, path, headers: first_values(headers), query: first_values(query), body }
 }
 
-/// Converts a plugin's response for the HTTP client. Status 0 is replaced by a real one. The Go kit returns 0 if it does not support the method, or
-/// if the plugin has no routes.
+/// Converts a plugin's response for the HTTP client. Status 0 is replaced by a real one. The Go kit returns 0 if it
+/// does not support the method, or if the plugin has no routes.
 pub(crate) fn to_route_reply(response: kit::HttpResponse, method: &str, has_routes: bool) -> pb::RouteReply {
     let status = match response.status {
         0 if !matches!(method, "GET" | "POST") => 405,
@@ -83,7 +92,8 @@ mod tests {
 
     #[test]
     fn header_names_are_canonicalized() {
-        let vectors: serde_json::Value = serde_json::from_str(include_str!("../testdata/protocol/vectors.json")).unwrap();
+        let vectors: serde_json::Value =
+            serde_json::from_str(include_str!("../testdata/protocol/vectors.json")).unwrap();
         for vector in vectors["http_header_names"].as_array().unwrap() {
             assert_eq!(canonical_header_name(vector["in"].as_str().unwrap()), vector["out"]);
         }
@@ -91,15 +101,18 @@ mod tests {
 
     #[test]
     fn hop_by_hop_headers_are_removed() {
-        let headers = [("Connection", "close, X-Hop"), ("x-hop", "1"), ("Upgrade", "h2c"), ("Content-Type", "text/html")];
-        let forwarded: Vec<_> = strip_hop_by_hop(headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into()).collect();
+        let headers =
+            [("Connection", "close, X-Hop"), ("x-hop", "1"), ("Upgrade", "h2c"), ("Content-Type", "text/html")];
+        let forwarded: Vec<_> =
+            strip_hop_by_hop(headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into()).collect();
         assert_eq!(forwarded, [("Content-Type".to_owned(), "text/html".to_owned())]);
     }
 
     #[test]
     fn zero_and_invalid_status_codes_are_replaced() {
-        let status =
-            |status, method, has_routes| to_route_reply(kit::HttpResponse { status, ..Default::default() }, method, has_routes).status;
+        let status = |status, method, has_routes| {
+            to_route_reply(kit::HttpResponse { status, ..Default::default() }, method, has_routes).status
+        };
         assert_eq!([status(0, "PUT", true), status(0, "GET", false), status(0, "GET", true)], [405, 404, 200]);
         assert_eq!([status(201, "GET", true), status(-1, "GET", true), status(999, "GET", true)], [201, 502, 502]);
     }

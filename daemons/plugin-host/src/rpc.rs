@@ -25,7 +25,10 @@ type RpcResult<T> = Result<Response<T>, Status>;
 impl Service for Host {
     async fn list(&self, request: Request<pb::ListRequest>) -> RpcResult<pb::ListReply> {
         self.refresh_backlog_counts().await;
-        Ok(Response::new(pb::ListReply { plugins: Self::list(self, &request.get_ref().no), socket: self.address().to_string() }))
+        Ok(Response::new(pb::ListReply {
+            plugins: Self::list(self, &request.get_ref().no),
+            socket: self.address().to_string(),
+        }))
     }
 
     async fn route(&self, request: Request<pb::RouteRequest>) -> RpcResult<pb::RouteReply> {
@@ -37,19 +40,23 @@ impl Service for Host {
             Unavailable::Offline | Unavailable::WarmingUp(_) => Status::unavailable("plugin offline"),
         };
         let found = timeout_at(deadline, self.ready_plugin(&request.no)).await;
-        let target = found.map_err(|_| Status::deadline_exceeded("plugin is still preparing itself"))?.map_err(unavailable)?;
+        let target =
+            found.map_err(|_| Status::deadline_exceeded("plugin is still preparing itself"))?.map_err(unavailable)?;
         let has_routes = self.registry().get(&request.no).is_some_and(|plugin| plugin.implements(Method::Route));
         let method = request.method.clone();
-        let response = route::call_route(self, &target, route::to_plugin_request(request), deadline).await.map_err(|err| match err {
-            CallError::Timeout => Status::deadline_exceeded(err.to_string()),
-            _ => Status::aborted(err.to_string()),
-        })?;
+        let response = route::call_route(self, &target, route::to_plugin_request(request), deadline).await.map_err(
+            |err| match err {
+                CallError::Timeout => Status::deadline_exceeded(err.to_string()),
+                _ => Status::aborted(err.to_string()),
+            },
+        )?;
         Ok(Response::new(route::to_route_reply(response, &method, has_routes)))
     }
 
     async fn configure(&self, request: Request<pb::ConfigureRequest>) -> RpcResult<pb::ConfigureReply> {
         let pb::ConfigureRequest { no: plugin_no, config } = request.into_inner();
-        let config: Settings = serde_json::from_str(&config).map_err(|err| Status::invalid_argument(format!("config: {err}")))?;
+        let config: Settings =
+            serde_json::from_str(&config).map_err(|err| Status::invalid_argument(format!("config: {err}")))?;
         let pushed = Self::configure(self, &plugin_no, config).await.map_err(to_status)?;
         Ok(Response::new(pb::ConfigureReply { pushed }))
     }
@@ -66,7 +73,8 @@ impl Service for Host {
             Ok(())
         });
         let result = result.await;
-        // If the record cannot be stored, apply the change anyway. The operator may be disabling a plugin that has filled the disk.
+        // If the record cannot be stored, apply the change anyway. The operator may be disabling a plugin that has
+        // filled the disk.
         if matches!(result, Ok(()) | Err(HostError::Store(_))) {
             self.programs().on_enabled_changed(&plugin_no).await?;
         }

@@ -23,7 +23,8 @@ use crate::registry::Method;
 
 /// Reason code with which a plugin allows a message.
 const REASON_ALLOW: u8 = Reason::SUCCESS.0;
-/// Reason code that also allows a message. Plugins that were built with an older kit return it, because that kit has no `reason` field.
+/// Reason code that also allows a message. Plugins that were built with an older kit return it, because that kit has no
+/// `reason` field.
 const REASON_UNSET: u8 = 0;
 
 /// Handles the requests from channel workers, and sends the responses back. Cheap to clone.
@@ -46,7 +47,8 @@ impl SendHookHandler {
         let Ok((requester, request)) = RequestOrigin::decode_hook(worker, item) else { return false };
         let conn = request.conn;
         if conn.is_none() {
-            // A message without a connection comes from a backend, through the HTTP API. Plugins do not check such messages.
+            // A message without a connection comes from a backend, through the HTTP API. Plugins do not check such
+            // messages.
             self.verdicts.send_verdict(&self.channel_links, requester, HookDecision::Allow);
         } else if let Some(first) = self.lanes.start_or_enqueue(conn, (requester, item.body.clone())) {
             let handler = self.clone();
@@ -81,7 +83,8 @@ enum Decision {
     Refused(Reason),
 }
 
-/// Asks all plugins that want to see messages. Each gets the payload as the previous one returned it. After a refusal no further plugin is asked.
+/// Asks all plugins that want to see messages. Each gets the payload as the previous one returned it. After a refusal
+/// no further plugin is asked.
 async fn run_plugins(host: &Host, request: &HookRequest<'_>) -> Decision {
     let config = host.config();
     let (now, returned) = (Instant::now(), request.deadline_ms.saturating_sub(monotonic_ms()));
@@ -97,7 +100,14 @@ async fn run_plugins(host: &Host, request: &HookRequest<'_>) -> Decision {
     let mut payload = Bytes::copy_from_slice(request.message.payload);
     let mut changed = false;
     for callee in callees {
-        match call_plugin(host, &callee, to_send_packet(request, payload.clone()), deadline.min(Instant::now() + config.timeout)).await {
+        match call_plugin(
+            host,
+            &callee,
+            to_send_packet(request, payload.clone()),
+            deadline.min(Instant::now() + config.timeout),
+        )
+        .await
+        {
             // An empty payload in the response means "unchanged". So a plugin cannot change a payload to an empty one.
             Some((REASON_ALLOW | REASON_UNSET, returned)) if returned.is_empty() || returned == payload => {}
             Some((REASON_ALLOW | REASON_UNSET, returned)) => (payload, changed) = (returned, true),
@@ -118,12 +128,20 @@ fn trace_refusal(request: &HookRequest<'_>, plugin: &str) {
     });
 }
 
-/// Calls one plugin, and returns the reason code and payload from its response. `None`: the call failed, or was skipped because no time is left or the
-/// plugin's circuit breaker is open.
-async fn call_plugin(host: &Host, ready_plugin: &ReadyPlugin, packet: kit::SendPacket, deadline: Instant) -> Option<(u8, Bytes)> {
+/// Calls one plugin, and returns the reason code and payload from its response. `None`: the call failed, or was skipped
+/// because no time is left or the plugin's circuit breaker is open.
+async fn call_plugin(
+    host: &Host,
+    ready_plugin: &ReadyPlugin,
+    packet: kit::SendPacket,
+    deadline: Instant,
+) -> Option<(u8, Bytes)> {
     // If earlier plugins have used up the time, skip this plugin without counting a failure for it.
     let admitted = deadline > Instant::now()
-        && host.registry().get_mut(&ready_plugin.plugin_no).is_some_and(|plugin| plugin.breaker.try_admit(Instant::now()));
+        && host
+            .registry()
+            .get_mut(&ready_plugin.plugin_no)
+            .is_some_and(|plugin| plugin.breaker.try_admit(Instant::now()));
     if !admitted {
         return None;
     }

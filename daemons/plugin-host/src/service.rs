@@ -47,7 +47,8 @@ pub const SPEC: DaemonSpec = DaemonSpec { daemon: Daemon::PluginHost, components
 /// Backoff after an accept error such as EMFILE, so that the loop does not use a whole CPU.
 const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(50);
 
-/// Runs the plugin host. While another node of the cluster serves the clients, it runs no plugins, and only replicates their records from that node.
+/// Runs the plugin host. While another node of the cluster serves the clients, it runs no plugins, and only replicates
+/// their records from that node.
 ///
 /// # Errors
 /// See [`run`].
@@ -66,7 +67,14 @@ pub async fn run_when_serving(context: Context) -> Result<(), Failure> {
 /// Files that are replicated from the serving node: the records of plugins with their settings.
 fn replicated_files(context: &Context) -> ReplicatedFiles {
     let (folder, node) = (records_dir(context.config()), context.config().cluster.node_id);
-    ReplicatedFiles { daemon: Daemon::PluginHost, folder, node, append_only: &[], charts_file: "", delete_extraneous: true }
+    ReplicatedFiles {
+        daemon: Daemon::PluginHost,
+        folder,
+        node,
+        append_only: &[],
+        charts_file: "",
+        delete_extraneous: true,
+    }
 }
 
 fn records_dir(config: &Config) -> PathBuf {
@@ -129,12 +137,22 @@ fn create_host(context: &Context, manager: &Arc<ProgramManager>) -> Result<Host,
 }
 
 /// Serves plugins after the supervisor has activated this daemon.
-async fn serve_plugins(context: &Context, host: &Host, links: &Links, manager: &Arc<ProgramManager>) -> Result<(), Failure> {
+async fn serve_plugins(
+    context: &Context,
+    host: &Host,
+    links: &Links,
+    manager: &Arc<ProgramManager>,
+) -> Result<(), Failure> {
     context.activated().await;
     let (address, listener) = (host.address(), listen(host.address())?);
     tracing::info!(%address, "plugins connect here");
     let replay_for = context.config().webhook.replay_for.unwrap_or(REPLAY_RETENTION_DEFAULT);
-    host.tasks().spawn(persist_hook::manage_subscriptions(host.clone(), host.cluster().clone(), replay_for, host.shutdown_token()));
+    host.tasks().spawn(persist_hook::manage_subscriptions(
+        host.clone(),
+        host.cluster().clone(),
+        replay_for,
+        host.shutdown_token(),
+    ));
     context.component(REGISTRY_COMPONENT).set_serving();
     context.set_ready();
     tokio::join!(
@@ -156,7 +174,10 @@ fn programs_config(config: &Config) -> programs::ProgramsConfig {
         data_root: config.plugin_data_path(),
         sandboxed: config.supervisor.sandbox,
         stop_timeout: plugin.stop_timeout,
-        memory_limits: (plugin.memory, plugin.memory_of.iter().map(|limit| (limit.plugin_no.clone(), limit.bytes)).collect()),
+        memory_limits: (
+            plugin.memory,
+            plugin.memory_of.iter().map(|limit| (limit.plugin_no.clone(), limit.bytes)).collect(),
+        ),
         env: plugin.env.iter().map(|variable| (variable.name.clone(), variable.value.expose().to_owned())).collect(),
         inherited_env: Env::from_process(),
     }
@@ -178,7 +199,8 @@ fn socket_address(context: &Context) -> SocketAddress {
     }
     let address = SocketAddress::for_path(configured.as_ref());
     if address.is_abstract() {
-        tracing::warn!(configured, %address, "socket path has capitals or over 100 bytes: plugins use an abstract socket");
+        tracing::warn!(configured, %address,
+            "socket path has capitals or over 100 bytes: plugins use an abstract socket");
     }
     address
 }
@@ -188,12 +210,15 @@ fn listen(address: &SocketAddress) -> Result<UnixListener, Failure> {
     address.listen().and_then(UnixListener::from_std).map_err(to_failure)
 }
 
-/// Accepts connections of plugins. If `check_peer_uid` is true, any local user can reach the socket, so the user of each peer is checked.
+/// Accepts connections of plugins. If `check_peer_uid` is true, any local user can reach the socket, so the user of
+/// each peer is checked.
 async fn accept_loop(listener: &UnixListener, check_peer_uid: bool, host: &Host, context: &Context) {
     let content_bytes_max = usize::try_from(context.config().plugin.max_frame.0).unwrap_or(usize::MAX);
     loop {
         match listener.accept().await {
-            Ok((stream, _)) if check_peer_uid && !is_trusted_peer(&stream) => tracing::warn!("a plugin of another user was refused"),
+            Ok((stream, _)) if check_peer_uid && !is_trusted_peer(&stream) => {
+                tracing::warn!("a plugin of another user was refused")
+            }
             Ok((stream, _)) => drop(host.tasks().spawn(serve(stream, host.clone(), content_bytes_max))),
             Err(err) => {
                 tracing::warn!(%err, "accept failed");

@@ -1,7 +1,9 @@
-//! Configuration of plugins: how it is stored, shown to operators, and sent to plugins (`docs/protocol/plugins.md` §10).
+//! Configuration of plugins: how it is stored, shown to operators, and sent to plugins
+//! (`docs/protocol/plugins.md` §10).
 //!
-//! The Go kit builds a new, empty configuration from each update. If one value has the wrong type, it ignores the whole update, and a null crashes
-//! the plugin. So each value is converted to the type of its field, and nulls are never sent.
+//! The Go kit builds a new, empty configuration from each update. If one value has the wrong type, it ignores the whole
+//! update, and a null crashes the plugin. So each value is converted to the type of its field, and nulls are never
+//! sent.
 
 use serde_json::{Number, Value};
 
@@ -19,13 +21,14 @@ pub(crate) struct TypeMismatch {
     kind: String,
 }
 
-/// Whether to hide a value from operators. This applies to secrets, and to values that are no longer in the template, because they may have been
-/// secrets.
+/// Whether to hide a value from operators. This applies to secrets, and to values that are no longer in the template,
+/// because they may have been secrets.
 fn is_hidden(name: &str, template: &[TemplateField]) -> bool {
     template.iter().find(|field| field.name == name).map_or(!template.is_empty(), |field| field.kind == "secret")
 }
 
-/// Returns the configuration to store when `new` replaces `old`. If a secret in `new` still has the value [`MASK`], its old value is kept.
+/// Returns the configuration to store when `new` replaces `old`. If a secret in `new` still has the value [`MASK`], its
+/// old value is kept.
 pub(crate) fn restore_secrets(old: Option<&Settings>, mut new: Settings, template: &[TemplateField]) -> Settings {
     for (key, value) in &mut new {
         if (template.is_empty() || is_hidden(key, template))
@@ -41,31 +44,41 @@ pub(crate) fn restore_secrets(old: Option<&Settings>, mut new: Settings, templat
 /// Returns the configuration with masked secrets, as operators see it.
 pub(crate) fn mask_secrets(stored: &Settings, template: &[TemplateField]) -> Settings {
     let mut masked = stored.clone();
-    for (_, value) in masked.iter_mut().filter(|(name, value)| is_hidden(name, template) && !value.is_null() && *value != "") {
+    for (_, value) in
+        masked.iter_mut().filter(|(name, value)| is_hidden(name, template) && !value.is_null() && *value != "")
+    {
         *value = MASK.into();
     }
     masked
 }
 
-/// Returns the configuration to send to a plugin, and the values that could not be converted. The configuration has only the fields in the plugin's
-/// template, converted to their types. If the template is empty, it has all values except nulls.
+/// Returns the configuration to send to a plugin, and the values that could not be converted. The configuration has
+/// only the fields in the plugin's template, converted to their types. If the template is empty, it has all values
+/// except nulls.
 pub(crate) fn coerce_to_template(stored: &Settings, template: &[TemplateField]) -> (Settings, Vec<TypeMismatch>) {
     let (mut values, mut mismatches) = (Settings::new(), Vec::new());
     if template.is_empty() {
-        values.extend(stored.iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.clone(), value.clone())));
+        values.extend(
+            stored.iter().filter(|(_, value)| !value.is_null()).map(|(key, value)| (key.clone(), value.clone())),
+        );
     }
     for field in template {
         let Some(value) = stored.get(&field.name) else { continue };
         match coerce(value, &field.kind) {
             Some(Some(value)) => drop(values.insert(field.name.clone(), value)),
             Some(None) => {}
-            None => mismatches.push(TypeMismatch { field: field.name.clone(), value: value.clone(), kind: field.kind.clone() }),
+            None => mismatches.push(TypeMismatch {
+                field: field.name.clone(),
+                value: value.clone(),
+                kind: field.kind.clone(),
+            }),
         }
     }
     (values, mismatches)
 }
 
-/// Converts a value to the type `kind`. Returns `None` if that is impossible, and `Some(None)` if the value is empty and must not be sent.
+/// Converts a value to the type `kind`. Returns `None` if that is impossible, and `Some(None)` if the value is empty
+/// and must not be sent.
 #[expect(clippy::option_option, reason = "three outcomes, named in the line above")]
 fn coerce(value: &Value, kind: &str) -> Option<Option<Value>> {
     let coerced = match (kind, value) {
@@ -124,7 +137,9 @@ mod tests {
             let (values, mismatches) = coerce_to_template(&stored, &template);
             assert_eq!(!mismatches.is_empty(), expected == "<reject update>", "{vector}");
             match expected.as_str() {
-                Some("<drop key>" | "<store, do not push>" | "<reject update>") => assert!(values.is_empty(), "{vector}"),
+                Some("<drop key>" | "<store, do not push>" | "<reject update>") => {
+                    assert!(values.is_empty(), "{vector}")
+                }
                 _ => assert_eq!(&values["k"], expected, "{vector}"),
             }
         }

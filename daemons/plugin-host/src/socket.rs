@@ -1,7 +1,8 @@
 //! Address of the socket to which plugins connect.
 //!
-//! The Go kit converts the whole path to lower case before it connects, and a socket path is limited to about 100 bytes. So if the path has capitals
-//! or is too long, the host uses a socket in the kernel's abstract namespace instead, which has no file.
+//! The Go kit converts the whole path to lower case before it connects, and a socket path is limited to about 100
+//! bytes. So if the path has capitals or is too long, the host uses a socket in the kernel's abstract namespace
+//! instead, which has no file.
 
 use std::fmt;
 use std::fs;
@@ -35,7 +36,9 @@ impl SocketAddress {
     /// Returns the address for the path `path`, or an abstract name if plugins cannot use this path.
     pub(crate) fn for_path(path: &Path) -> Self {
         match path.to_str() {
-            Some(text) if text.len() <= SOCKET_PATH_BYTES_MAX && text.to_lowercase() == text => Self::Path(path.to_owned()),
+            Some(text) if text.len() <= SOCKET_PATH_BYTES_MAX && text.to_lowercase() == text => {
+                Self::Path(path.to_owned())
+            }
             _ => Self::Abstract(format!("wk-plugins-{:08x}", crc32fast::hash(path.as_os_str().as_encoded_bytes()))),
         }
     }
@@ -92,7 +95,10 @@ mod tests {
 
     #[test]
     fn unusable_path_falls_back_to_abstract_socket() {
-        assert_eq!(SocketAddress::for_path(Path::new("/run/wk/1001/plugin.sock")).to_string(), "/run/wk/1001/plugin.sock");
+        assert_eq!(
+            SocketAddress::for_path(Path::new("/run/wk/1001/plugin.sock")).to_string(),
+            "/run/wk/1001/plugin.sock"
+        );
         let long_path = format!("/{}", "x".repeat(100));
         for path in ["/srv/Data/x.sock", "/srv/ÄRGER/x.sock", &long_path] {
             let text = SocketAddress::for_path(Path::new(path)).to_string();
@@ -103,7 +109,11 @@ mod tests {
     #[test]
     fn replaces_only_stale_socket_files() {
         // Names of temporary folders usually have capitals, which plugins cannot use.
-        let dir = tempfile::Builder::new().rand_bytes(0).prefix(&format!("wk-plugin-{}", std::process::id())).tempdir().unwrap();
+        let dir = tempfile::Builder::new()
+            .rand_bytes(0)
+            .prefix(&format!("wk-plugin-{}", std::process::id()))
+            .tempdir()
+            .unwrap();
         let address = SocketAddress::for_path(&dir.path().join("new/plugin.sock"));
         assert!(!address.is_abstract());
         let listener = address.listen().unwrap();

@@ -1,4 +1,5 @@
-//! Tests alerts: the beginning and the end of a problem are each reported once, even if the api or the receiver dies meanwhile.
+//! Tests alerts: the beginning and the end of a problem are each reported once, even if the api or the receiver dies
+//! meanwhile.
 
 use serde_json::Value;
 use wk_testkit::client::{Client, Login};
@@ -10,7 +11,12 @@ const ALERT_EVENT: &str = "node.alert";
 
 /// Number of times that the problem `key` was reported. `transition` is `began` or `ended`.
 fn alert_count(events: &[Value], transition: &str, key: &str) -> usize {
-    events.iter().flat_map(|event| event[transition].as_array()).flatten().filter(|problem| problem["key"] == key).count()
+    events
+        .iter()
+        .flat_map(|event| event[transition].as_array())
+        .flatten()
+        .filter(|problem| problem["key"] == key)
+        .count()
 }
 
 fn receiver_config(sink: &WebhookSink) -> String {
@@ -24,7 +30,11 @@ async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
     let (push_key, plugin_host_key) = ("process worker.push@0", "process plugin-host@0");
     let run = async {
         node.wkctl_ok(&["alert", "test", "ops"]).await?;
-        anyhow::ensure!(sink.events(ALERT_EVENT).first().is_some_and(|event| event["test"] == true), "{:?}", sink.events(ALERT_EVENT));
+        anyhow::ensure!(
+            sink.events(ALERT_EVENT).first().is_some_and(|event| event["test"] == true),
+            "{:?}",
+            sink.events(ALERT_EVENT)
+        );
         sink.set_status(503);
         anyhow::ensure!(node.wkctl(&["alert", "test", "ops"]).await?.status.code() == Some(5));
         node.wkctl_ok(&["stop", "worker.push", "--force-alone"]).await?;
@@ -36,11 +46,15 @@ async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
         sink.set_status(200);
         let events = sink.wait_events(ALERT_EVENT, |events| alert_count(events, "began", push_key) > 0).await?;
         let text = events.last().and_then(|event| event["text"].as_str()).unwrap_or_default();
-        anyhow::ensure!(text.contains("Delivery is slow: worker.push@0") && text.contains("/web/processes/worker.push%400"), "{text}");
+        anyhow::ensure!(
+            text.contains("Delivery is slow: worker.push@0") && text.contains("/web/processes/worker.push%400"),
+            "{text}"
+        );
         // Wait until the report is on disk, because otherwise it is repeated after a kill.
         let state_file = node.dir().join("data/api/alerts");
         wait_until("the report is recorded on disk", async || {
-            let state: Value = std::fs::read(&state_file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+            let state: Value =
+                std::fs::read(&state_file).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
             let problems = state["troubles"].as_array().cloned().unwrap_or_default();
             Ok(problems.iter().any(|problem| problem["told"][0] == "ops").then_some(()))
         })
@@ -54,7 +68,8 @@ async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
                 alert_count(events, "ended", push_key) > 0 && alert_count(events, "ended", plugin_host_key) > 0
             })
             .await?;
-        let counts = ["began", "ended"].map(|transition| [push_key, plugin_host_key].map(|key| alert_count(&events, transition, key)));
+        let counts = ["began", "ended"]
+            .map(|transition| [push_key, plugin_host_key].map(|key| alert_count(&events, transition, key)));
         anyhow::ensure!(counts == [[1, 1], [1, 1]], "{events:?}");
         Ok(())
     };
@@ -64,8 +79,10 @@ async fn stopped_process_alert_begins_and_ends_once() -> anyhow::Result<()> {
 #[tokio::test]
 async fn dead_letter_raises_alert_without_message_content() -> anyhow::Result<()> {
     let (sink, backend) = (WebhookSink::start().await?, WebhookSink::start().await?);
-    let webhook =
-        format!("webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms\n  msgNotifyEventRetryMaxCount: 1\n", backend.url());
+    let webhook = format!(
+        "webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms\n  msgNotifyEventRetryMaxCount: 1\n",
+        backend.url()
+    );
     let node = Node::start(&Options { extra_yaml: webhook + &receiver_config(&sink) }).await?;
     let run = async {
         backend.refuse_containing(Some("poison"));
@@ -74,19 +91,27 @@ async fn dead_letter_raises_alert_without_message_content() -> anyhow::Result<()
             let seq = ann.send("ben", 1, client_msg_no, b"secret words").await?;
             anyhow::ensure!(ann.wait_ack(seq).await?.reason.is_success());
             if client_msg_no != "poison" {
-                backend.wait_messages(|messages| messages.iter().any(|message| message["client_msg_no"] == client_msg_no)).await?;
+                backend
+                    .wait_messages(|messages| messages.iter().any(|message| message["client_msg_no"] == client_msg_no))
+                    .await?;
             }
         }
         let manager = node.manager().await?;
         wait_until("the refusal is counted", async || {
             let metrics = manager.get("/metrics").await?.1;
-            Ok(metrics.lines().any(|line| line.starts_with("wk_api_webhook_dead{") && !line.ends_with(" 0")).then_some(()))
+            Ok(metrics
+                .lines()
+                .any(|line| line.starts_with("wk_api_webhook_dead{") && !line.ends_with(" 0"))
+                .then_some(()))
         })
         .await?;
-        let events = sink.wait_events(ALERT_EVENT, |events| alert_count(events, "began", "dead letters default") > 0).await?;
+        let events =
+            sink.wait_events(ALERT_EVENT, |events| alert_count(events, "began", "dead letters default") > 0).await?;
         let text = events.iter().filter_map(|event| event["text"].as_str()).collect::<String>();
         anyhow::ensure!(
-            text.contains("Webhook default: your backend never took") && !text.contains("secret") && !text.contains("ann"),
+            text.contains("Webhook default: your backend never took")
+                && !text.contains("secret")
+                && !text.contains("ann"),
             "{text}"
         );
         Ok(())

@@ -1,4 +1,5 @@
-//! `wkctl backup` and `wkctl restore`: the restored node gives the same answers. No user gets a message twice, or misses the next ones.
+//! `wkctl backup` and `wkctl restore`: the restored node gives the same answers. No user gets a message twice, or
+//! misses the next ones.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -42,7 +43,10 @@ async fn populate(api: &Api) -> anyhow::Result<()> {
     for n in 0..30 {
         send(api, "g1", &format!("message {n}")).await?;
     }
-    let person_message = |header: Value, text: &str| json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1, "header": header, "payload": STANDARD.encode(text)});
+    let person_message = |header: Value, text: &str| {
+        json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1,
+        "header": header, "payload": STANDARD.encode(text)})
+    };
     api.post_ok("/message/send", &person_message(json!({"red_dot": 1}), "hi")).await?;
     api.post_ok("/message/send", &person_message(json!({"sync_once": 1}), "a command")).await?;
     let group_body = |fields: Value| {
@@ -67,7 +71,8 @@ async fn populate(api: &Api) -> anyhow::Result<()> {
         let mut is_visible = commands.as_array().is_some_and(|commands| !commands.is_empty());
         for (uid, peer) in [("ann", "ben"), ("ben", "ann")] {
             let response = api.post_ok("/conversation/sync", &json!({"uid": uid, "msg_count": 1})).await?;
-            is_visible &= response.as_array().into_iter().flatten().any(|conversation| conversation["channel_id"] == peer);
+            is_visible &=
+                response.as_array().into_iter().flatten().any(|conversation| conversation["channel_id"] == peer);
         }
         Ok(is_visible.then_some(()))
     })
@@ -120,7 +125,8 @@ async fn assert_same_responses(node: &Node, before: &[(String, Value)]) -> anyho
 #[tokio::test]
 async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Result<()> {
     let (dir, sink) = (tempfile::tempdir()?, WebhookSink::start().await?);
-    let (file, options) = (dir.path().join("node.tar"), Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) });
+    let (file, options) =
+        (dir.path().join("node.tar"), Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) });
     let old_node = Node::start(&options).await?;
     let api = old_node.api().await?;
     populate(&api).await?;
@@ -137,15 +143,19 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     acked.sort_by_key(|acked| acked.message_seq);
     wait_status_contains(&old_node, "last backup").await?;
     let config = old_node.dir().join("wukongim.yaml");
-    let refused = old_node.wkctl(&["restore", file.to_str().context("a path")?, "--config", config.to_str().context("a path")?]).await?;
+    let refused = old_node
+        .wkctl(&["restore", file.to_str().context("a path")?, "--config", config.to_str().context("a path")?])
+        .await?;
     assert_eq!(refused.status.code(), Some(75), "the node runs");
 
     // Messages that clients have, but the backup does not.
     for n in 0..5 {
         send(&api, "g1", &format!("lost {n}")).await?;
     }
-    let last_known_seq = api.history("ann", "g1", 2).await?.last().context("a message")?["message_seq"].as_u64().context("a number")?;
-    let has_last_message = |events: &[Value]| events.iter().any(|message| message["payload"] == STANDARD.encode("lost 4"));
+    let last_known_seq =
+        api.history("ann", "g1", 2).await?.last().context("a message")?["message_seq"].as_u64().context("a number")?;
+    let has_last_message =
+        |events: &[Value]| events.iter().any(|message| message["payload"] == STANDARD.encode("lost 4"));
     sink.wait_messages(has_last_message).await?;
     drop(old_node);
 
@@ -155,29 +165,43 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
     let mut restored_count = 0;
     for pair in 0..2 {
         let (left, right) = pair_uids(pair);
-        for (message, acked) in api.history(&left, &right, 1).await?.iter().zip(acked.iter().filter(|acked| acked.pair == pair)) {
-            assert_eq!((&message["message_id"], &message["message_seq"]), (&json!(acked.message_id), &json!(acked.message_seq)));
+        for (message, acked) in
+            api.history(&left, &right, 1).await?.iter().zip(acked.iter().filter(|acked| acked.pair == pair))
+        {
+            assert_eq!(
+                (&message["message_id"], &message["message_seq"]),
+                (&json!(acked.message_id), &json!(acked.message_seq))
+            );
             restored_count += 1;
         }
     }
-    assert!(restored_count >= acknowledged, "{restored_count} of {acknowledged} messages that were acknowledged before the backup");
+    assert!(
+        restored_count >= acknowledged,
+        "{restored_count} of {acknowledged} messages that were acknowledged before the backup"
+    );
 
-    let mut ben = Client::connect(node.tcp().await?, &Login { token: "t2".to_owned(), device_flag: 1, ..Login::new("ben") }).await?;
+    let mut ben =
+        Client::connect(node.tcp().await?, &Login { token: "t2".to_owned(), device_flag: 1, ..Login::new("ben") })
+            .await?;
     send(&api, "g1", "next").await?;
     assert!(ben.next_message().await?.message_seq > last_known_seq);
     let sync_request = json!({
-        "login_uid": "ben", "channel_id": "g1", "channel_type": 2, "start_message_seq": last_known_seq + 1, "end_message_seq": 0, "limit": 10,
+        "login_uid": "ben", "channel_id": "g1", "channel_type": 2, "start_message_seq": last_known_seq + 1,
+            "end_message_seq": 0, "limit": 10,
         "pull_mode": 1,
     });
     let synced = api.post_ok("/channel/messagesync", &sync_request).await?;
     assert_eq!(synced["messages"].as_array().map(Vec::len), Some(1), "{synced}");
     assert_eq!(synced["messages"][0]["payload"], STANDARD.encode("next"));
-    let notified = sink.wait_messages(|events| events.iter().any(|message| message["payload"] == STANDARD.encode("next"))).await?;
+    let notified =
+        sink.wait_messages(|events| events.iter().any(|message| message["payload"] == STANDARD.encode("next"))).await?;
     let ids: BTreeSet<i64> = notified.iter().filter_map(|message| message["message_id"].as_i64()).collect();
     assert_eq!(ids.len(), notified.len(), "the webhook got a message twice");
     drop(ben);
-    wait_until("nobody is there", async || Ok((api.post_ok("/user/onlinestatus", &json!(["ben"])).await? == json!([])).then_some(())))
-        .await?;
+    wait_until("nobody is there", async || {
+        Ok((api.post_ok("/user/onlinestatus", &json!(["ben"])).await? == json!([])).then_some(()))
+    })
+    .await?;
 
     let before = query_all(&api).await?;
     node.stop().await?;
@@ -190,7 +214,8 @@ async fn restore_preserves_data_and_clients_ahead_miss_nothing() -> anyhow::Resu
 
 /// Returns the backups in a folder, sorted by name.
 fn list_backups(folder: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let mut files: Vec<PathBuf> = std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
+    let mut files: Vec<PathBuf> =
+        std::fs::read_dir(folder)?.map(|entry| entry.map(|entry| entry.path())).collect::<Result<_, _>>()?;
     files.sort();
     Ok(files)
 }
@@ -215,7 +240,11 @@ async fn increments_restore_with_retained_full_backup() -> anyhow::Result<()> {
         let (target, file) = (dir.path().join("tried"), file.to_str().context("a path")?);
         let (full, target) = (full.to_str().context("a path")?, target.to_str().context("a path")?);
         node.wkctl_ok(&["restore", "--check", file]).await?;
-        assert_eq!(node.wkctl(&["restore", file, "--data", target]).await?.status.code(), Some(64), "an increment needs its base");
+        assert_eq!(
+            node.wkctl(&["restore", file, "--data", target]).await?.status.code(),
+            Some(64),
+            "an increment needs its base"
+        );
         node.wkctl_ok(&["restore", full, file, "--data", target]).await?;
         std::fs::remove_dir_all(target)?;
     }

@@ -50,7 +50,8 @@ async fn misbehaving_clients_are_closed_and_others_unaffected() -> anyhow::Resul
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     assert_chat_works(&mut ann, &mut ben).await?;
 
-    let vectors: serde_json::Value = serde_json::from_str(include_str!("../../shared/wire/testdata/vectors/v1/wire-vectors.json"))?;
+    let vectors: serde_json::Value =
+        serde_json::from_str(include_str!("../../shared/wire/testdata/vectors/v1/wire-vectors.json"))?;
     for (n, vector) in vectors["malformed"].as_array().context("malformed")?.iter().enumerate() {
         let bytes = decode_hex(vector["hex"].as_str().context("hex")?)?;
         let expected = vector["ours"].as_str().unwrap_or_default();
@@ -64,7 +65,8 @@ async fn misbehaving_clients_are_closed_and_others_unaffected() -> anyhow::Resul
         }
     }
 
-    let noise: Vec<u8> = (0..1_u64 << 20).map(|i| u8::try_from(i.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56).unwrap_or(0)).collect();
+    let noise: Vec<u8> =
+        (0..1_u64 << 20).map(|i| u8::try_from(i.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56).unwrap_or(0)).collect();
     send_and_expect_close(tcp, &noise).await.context("a megabyte of noise")?;
     let oversized_header = [0x30, 0x81, 0x80, 0x80, 0x01, 0x00];
     let mut client = Client::connect(tcp, &Login::new("big")).await?;
@@ -100,7 +102,8 @@ async fn silent_connections_are_closed_and_memory_released() -> anyhow::Result<(
     assert_chat_works(&mut ann, &mut ben).await?;
     let before = node.instance("gateway@0").await?.memory_bytes;
     let mut silent = Vec::new();
-    // Each group of connections uses its own source address, because all programs on this machine share the ports of 127.0.0.1.
+    // Each group of connections uses its own source address, because all programs on this machine share the ports of
+    // 127.0.0.1.
     for host in 1..=2 {
         for _ in 0..5_000 {
             let socket = TcpSocket::new_v4()?;
@@ -114,11 +117,15 @@ async fn silent_connections_are_closed_and_memory_released() -> anyhow::Result<(
     }
     assert_chat_works(&mut ann, &mut ben).await?;
     let is_memory_released = |i: &InstanceStatus| i.name == "gateway@0" && i.memory_bytes < before + (32 << 20);
-    node.wait_status(&format!("as small as before ({before} bytes)"), |s| s.instances.iter().any(is_memory_released)).await?;
+    node.wait_status(&format!("as small as before ({before} bytes)"), |s| s.instances.iter().any(is_memory_released))
+        .await?;
     assert!(ann.next_within(Duration::from_millis(1)).await?.is_none());
     Ok(())
 }
 
 fn decode_hex(text: &str) -> anyhow::Result<Vec<u8>> {
-    (0..text.len()).step_by(2).map(|i| Ok(u8::from_str_radix(text.get(i..i + 2).context("even length")?, 16)?)).collect()
+    (0..text.len())
+        .step_by(2)
+        .map(|i| Ok(u8::from_str_radix(text.get(i..i + 2).context("even length")?, 16)?))
+        .collect()
 }

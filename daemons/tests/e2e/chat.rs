@@ -28,12 +28,16 @@ async fn signed_token_is_valid_until_device_signs_out() -> anyhow::Result<()> {
     anyhow::ensure!(Client::connect(tcp, &login("ann", 0)).await.is_err(), "the token was issued before the sign-out");
     // Stored tokens are still valid.
     api.set_token("ann", "t", 0).await?;
-    anyhow::ensure!(Client::connect(tcp, &login("ann", 0)).await.is_err(), "a new token does not revive the signed one");
+    anyhow::ensure!(
+        Client::connect(tcp, &login("ann", 0)).await.is_err(),
+        "a new token does not revive the signed one"
+    );
     Client::connect(tcp, &Login { token: "t".into(), ..Login::new("ann") }).await?;
     Ok(())
 }
 
-/// Three users chat: ann with the JS SDK and a second device with the Python SDK, ben with the Python SDK, and cat with the JS SDK.
+/// Three users chat: ann with the JS SDK and a second device with the Python SDK, ben with the Python SDK, and cat with
+/// the JS SDK.
 #[tokio::test]
 async fn sdk_users_chat() -> anyhow::Result<()> {
     let node = Node::start(&token_auth_options()).await?;
@@ -81,7 +85,8 @@ async fn sdk_users_chat() -> anyhow::Result<()> {
 
 fn message_text(message: &serde_json::Value) -> anyhow::Result<String> {
     use base64::Engine as _;
-    let payload = base64::engine::general_purpose::STANDARD.decode(message["payload"].as_str().context("payload is text")?)?;
+    let payload =
+        base64::engine::general_purpose::STANDARD.decode(message["payload"].as_str().context("payload is text")?)?;
     let payload: serde_json::Value = serde_json::from_slice(&payload)?;
     Ok(payload["content"].as_str().unwrap_or_default().to_owned())
 }
@@ -90,25 +95,43 @@ async fn check_person_chat(ann: &mut SdkUser, ann2: &mut SdkUser, ben: &mut SdkU
     let ack = ann.send("ben", 1, "hello ben").await?;
     assert_eq!((&ack["reason"], &ack["message_seq"]), (&json!(1), &json!(1)));
     let received = ben.wait_message("hello ben").await?;
-    assert_eq!((&received["from_uid"], &received["channel_id"], &received["message_seq"]), (&json!("ann"), &json!("ann"), &json!(1)));
+    assert_eq!(
+        (&received["from_uid"], &received["channel_id"], &received["message_seq"]),
+        (&json!("ann"), &json!("ann"), &json!(1))
+    );
     let received = ann2.wait_message("hello ben").await?;
-    assert_eq!((&received["from_uid"], &received["channel_id"]), (&json!("ann"), &json!("ben")), "the second device files it under ben");
+    assert_eq!(
+        (&received["from_uid"], &received["channel_id"]),
+        (&json!("ann"), &json!("ben")),
+        "the second device files it under ben"
+    );
 
     let ack = ben.send("ann", 1, "hello ann").await?;
     assert_eq!((&ack["reason"], &ack["message_seq"]), (&json!(1), &json!(2)));
     for device in [ann, ann2] {
         let received = device.wait_message("hello ann").await?;
-        assert_eq!((&received["from_uid"], &received["channel_id"], &received["message_seq"]), (&json!("ben"), &json!("ben"), &json!(2)));
+        assert_eq!(
+            (&received["from_uid"], &received["channel_id"], &received["message_seq"]),
+            (&json!("ben"), &json!("ben"), &json!(2))
+        );
     }
     Ok(())
 }
 
-async fn check_group_chat(ann: &mut SdkUser, ann2: &mut SdkUser, ben: &mut SdkUser, cat: &mut SdkUser) -> anyhow::Result<()> {
+async fn check_group_chat(
+    ann: &mut SdkUser,
+    ann2: &mut SdkUser,
+    ben: &mut SdkUser,
+    cat: &mut SdkUser,
+) -> anyhow::Result<()> {
     let ack = ann.send("g1", 2, "to all").await?;
     assert_eq!((&ack["reason"], &ack["message_seq"]), (&json!(1), &json!(1)));
     for user in [&mut *ann2, &mut *ben, &mut *cat] {
         let received = user.wait_message("to all").await?;
-        assert_eq!((&received["channel_id"], &received["channel_type"], &received["from_uid"]), (&json!("g1"), &json!(2), &json!("ann")));
+        assert_eq!(
+            (&received["channel_id"], &received["channel_type"], &received["from_uid"]),
+            (&json!("g1"), &json!(2), &json!("ann"))
+        );
     }
     let ack = ben.send("g1", 2, "from ben").await?;
     assert_eq!((&ack["reason"], &ack["message_seq"]), (&json!(1), &json!(2)));
@@ -129,7 +152,8 @@ async fn every_binary_version_chats_over_tcp() -> anyhow::Result<()> {
         let login = |uid: &str| Login { version, ..Login::new(uid) };
         let mut ann = Client::connect(tcp, &login(&uid_a)).await?;
         let mut ben = Client::connect(tcp, &login(&uid_b)).await?;
-        let mut second_device = Client::connect(tcp, &Login { device_flag: 1, device_id: "web".into(), ..login(&uid_a) }).await?;
+        let mut second_device =
+            Client::connect(tcp, &Login { device_flag: 1, device_id: "web".into(), ..login(&uid_a) }).await?;
         for (round, text) in ["one", "two"].into_iter().enumerate() {
             let seq = ann.send(&uid_b, 1, &format!("{uid_a}-{text}"), text.as_bytes()).await?;
             let ack = ann.wait_ack(seq).await?;
@@ -157,7 +181,8 @@ async fn every_binary_version_chats_over_tcp() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A repeated SEND is stored once and answered with the first id. A user who is not in the group is refused and stays connected.
+/// A repeated SEND is stored once and answered with the first id. A user who is not in the group is refused and stays
+/// connected.
 #[tokio::test]
 async fn resend_is_deduplicated_and_refusals_carry_reason() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
@@ -174,13 +199,17 @@ async fn resend_is_deduplicated_and_refusals_carry_reason() -> anyhow::Result<()
         let sent = ann.send("ben", 1, "same-number", payload).await?;
         assert_eq!(ann.wait_ack(sent).await?.message_seq, seq);
     }
-    assert_eq!((ben.next_message().await?.payload, ben.next_message().await?.payload), (b"once".to_vec(), b"more".to_vec()));
+    assert_eq!(
+        (ben.next_message().await?.payload, ben.next_message().await?.payload),
+        (b"once".to_vec(), b"more".to_vec())
+    );
     assert_eq!(api.history("ben", "ann", 1).await?.len(), 2);
 
     api.create_group("closed", &["ben"]).await?;
     let seq = ann.send("closed", 2, "", b"let me in").await?;
     assert_eq!(ann.wait_ack(seq).await?.reason.0, 3);
-    api.post_ok("/channel/subscriber_add", &json!({"channel_id": "closed", "channel_type": 2, "subscribers": ["ann"]})).await?;
+    api.post_ok("/channel/subscriber_add", &json!({"channel_id": "closed", "channel_type": 2, "subscribers": ["ann"]}))
+        .await?;
     let seq = ann.send("closed", 2, "", b"now").await?;
     assert_eq!(ann.wait_ack(seq).await?.reason.0, 1);
     assert_eq!(ben.next_message().await?.payload, b"now");
@@ -203,13 +232,15 @@ async fn http_api_sends_messages_and_reports_online_status() -> anyhow::Result<(
     let sent = api
         .post_ok(
             "/message/send",
-            &json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1, "payload": "aGVsbG8=", "header": {"red_dot": 1}}),
+            &json!({"from_uid": "ann", "channel_id": "ben", "channel_type": 1, "payload": "aGVsbG8=",
+                "header": {"red_dot": 1}}),
         )
         .await?;
     let received = ben.next_message().await?;
     assert_eq!((received.payload.as_slice(), received.from_uid.as_str()), (b"hello".as_slice(), "ann"));
     assert_eq!(sent["data"]["message_id"], json!(received.message_id));
-    let command = json!({"header": {"no_persist": 1, "sync_once": 1}, "subscribers": ["ben", "dan"], "payload": "Z28="});
+    let command =
+        json!({"header": {"no_persist": 1, "sync_once": 1}, "subscribers": ["ben", "dan"], "payload": "Z28="});
     assert_eq!(api.post_ok("/message/send", &command).await?, json!({"status": 200}));
     let received = ben.next_message().await?;
     assert_eq!(
@@ -217,11 +248,15 @@ async fn http_api_sends_messages_and_reports_online_status() -> anyhow::Result<(
         (b"go".as_slice(), "systemcmdonline", 8)
     );
     assert_eq!(received.message_seq, 0);
-    // A command that is stored uses a temporary channel of these users, whose id has the suffix of all command channels.
+    // A command that is stored uses a temporary channel of these users, whose id has the suffix of all command
+    // channels.
     let command = json!({"header": {"sync_once": 1}, "subscribers": ["ben", "dan"], "payload": "Z28="});
     assert_eq!(api.post_ok("/message/send", &command).await?, json!({"status": 200}));
     let received = ben.next_message().await?;
-    assert!(received.channel_id.ends_with("____cmd") && (received.channel_type, received.message_seq) == (8, 1), "{received:?}");
+    assert!(
+        received.channel_id.ends_with("____cmd") && (received.channel_type, received.message_seq) == (8, 1),
+        "{received:?}"
+    );
     let online = api.post_ok("/user/onlinestatus", &json!(["ann", "ben"])).await?;
     assert_eq!(online, json!([{"uid": "ben", "device_flag": 0, "online": 1}]));
 

@@ -1,5 +1,5 @@
-//! Users who chat with each other and in a group without a pause, and a check of what they have received: nothing is lost, and everything is in
-//! order.
+//! Users who chat with each other and in a group without a pause, and a check of what they have received: nothing is
+//! lost, and everything is in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -49,8 +49,9 @@ impl UserRecord {
             expected_group += to_group;
             expected_direct += if (user + 1) % USERS == self.user { acked - to_group } else { 0 };
         }
-        let received_count =
-            |channel: &str| self.received.get(channel).map_or(0, |received| received.iter().collect::<BTreeSet<_>>().len());
+        let received_count = |channel: &str| {
+            self.received.get(channel).map_or(0, |received| received.iter().collect::<BTreeSet<_>>().len())
+        };
         acked_counts.len() == USERS
             && received_count(GROUP) == expected_group
             && received_count(&user_uid(self.user + USERS - 1)) == expected_direct
@@ -123,7 +124,8 @@ impl ChatLoad {
     }
 }
 
-/// Sends to the next user and to the group in turn until it is stopped. Then listens until everything has arrived, or nothing arrives any more.
+/// Sends to the next user and to the group in turn until it is stopped. Then listens until everything has arrived, or
+/// nothing arrives any more.
 async fn run_user(
     mut client: Client,
     user: usize,
@@ -138,7 +140,8 @@ async fn run_user(
         let stopping = stop.load(Ordering::Relaxed);
         while in_flight.len() < IN_FLIGHT_MAX && !stopping {
             let text = format!("{user}/{counter}");
-            let (channel, channel_type) = if counter.is_multiple_of(GROUP_EVERY) { (GROUP.to_owned(), 2) } else { (user_uid(user + 1), 1) };
+            let (channel, channel_type) =
+                if counter.is_multiple_of(GROUP_EVERY) { (GROUP.to_owned(), 2) } else { (user_uid(user + 1), 1) };
             counter += 1;
             in_flight.insert(client.send(&channel, channel_type, &text, text.as_bytes()).await?, text);
         }
@@ -152,7 +155,9 @@ async fn run_user(
         }
         match event {
             Some(Event::Ack(Ack { message_id, message_seq, client_seq, reason })) => {
-                let text = in_flight.remove(&client_seq).with_context(|| format!("{user}: a second answer to {client_seq}"))?;
+                let text = in_flight
+                    .remove(&client_seq)
+                    .with_context(|| format!("{user}: a second answer to {client_seq}"))?;
                 ensure!(reason.is_success(), "{user}: {text} was answered with {}", reason.name());
                 record.acked.insert(text, (message_id, message_seq));
                 acks.send_modify(|n| *n += 1);
@@ -162,23 +167,31 @@ async fn run_user(
             }
             Some(Event::Pong) => {}
             Some(event @ (Event::Closed | Event::Disconnect(..))) => anyhow::bail!("user {user} noticed: {event:?}"),
-            None if last_event_at.elapsed() >= TEST_TIMEOUT && !stopped => anyhow::bail!("user {user}: no answer to {in_flight:?}"),
+            None if last_event_at.elapsed() >= TEST_TIMEOUT && !stopped => {
+                anyhow::bail!("user {user}: no answer to {in_flight:?}")
+            }
             // `check_delivery` reports the missing messages.
             None if last_event_at.elapsed() >= TEST_TIMEOUT => return Ok(record),
-            None if stopped && last_event_at.elapsed() >= QUIET_PERIOD && record.is_complete(&acked_counts) => return Ok(record),
+            None if stopped && last_event_at.elapsed() >= QUIET_PERIOD && record.is_complete(&acked_counts) => {
+                return Ok(record);
+            }
             None => {}
         }
     }
 }
 
-/// Checks that sequences have no gaps, that each sender's order is kept, and that every user has all messages. `exactly_once`: also that nothing arrived
-/// twice or out of order.
+/// Checks that sequences have no gaps, that each sender's order is kept, and that every user has all messages.
+/// `exactly_once`: also that nothing arrived twice or out of order.
 pub(crate) fn check_delivery(records: &[UserRecord], exactly_once: bool) -> anyhow::Result<()> {
     let mut log: BTreeMap<String, BTreeMap<u64, &str>> = BTreeMap::new();
     for record in records {
         for (text, (_, seq)) in &record.acked {
             let counter: usize = text.rsplit('/').next().unwrap_or_default().parse()?;
-            let channel = if counter.is_multiple_of(GROUP_EVERY) { GROUP.to_owned() } else { format!("{} to the next", record.user) };
+            let channel = if counter.is_multiple_of(GROUP_EVERY) {
+                GROUP.to_owned()
+            } else {
+                format!("{} to the next", record.user)
+            };
             let duplicate = log.entry(channel.clone()).or_default().insert(*seq, text);
             ensure!(duplicate.is_none(), "{channel}: {text} and {duplicate:?} both have sequence {seq}");
         }
@@ -189,7 +202,10 @@ pub(crate) fn check_delivery(records: &[UserRecord], exactly_once: bool) -> anyh
             ensure!(*seq == index as u64 + 1, "{channel}: sequence {seq} at place {index}");
             let (sender, counter) = text.split_once('/').context("texts have two parts")?;
             let before = last.insert(sender, counter.parse()?);
-            ensure!(before.is_none_or(|b| b < counter.parse().unwrap_or(0)), "{channel}: {text} after number {before:?}");
+            ensure!(
+                before.is_none_or(|b| b < counter.parse().unwrap_or(0)),
+                "{channel}: {text} after number {before:?}"
+            );
         }
     }
     for record in records {
@@ -199,12 +215,21 @@ pub(crate) fn check_delivery(records: &[UserRecord], exactly_once: bool) -> anyh
             let received = record.received.get(&channel).map_or(&[][..], Vec::as_slice);
             // The sender's own connection gets no copy.
             let own_prefix = format!("{}/", record.user);
-            let expected: Vec<(u64, String)> =
-                stored.iter().filter(|(_, t)| !t.starts_with(&own_prefix)).map(|(s, t)| (*s, (*t).to_owned())).collect();
+            let expected: Vec<(u64, String)> = stored
+                .iter()
+                .filter(|(_, t)| !t.starts_with(&own_prefix))
+                .map(|(s, t)| (*s, (*t).to_owned()))
+                .collect();
             if exactly_once {
                 let mismatch = received.iter().zip(&expected).find(|(g, e)| g != e);
                 ensure!(mismatch.is_none(), "user {}, {channel}: (got, expected) {mismatch:?}", record.user);
-                ensure!(received.len() == expected.len(), "user {}, {channel}: {} of {}", record.user, received.len(), expected.len());
+                ensure!(
+                    received.len() == expected.len(),
+                    "user {}, {channel}: {} of {}",
+                    record.user,
+                    received.len(),
+                    expected.len()
+                );
             } else {
                 let missing: BTreeSet<_> = expected.iter().filter(|e| !received.contains(e)).collect();
                 ensure!(missing.is_empty(), "user {}, {channel}: never came: {missing:?}", record.user);

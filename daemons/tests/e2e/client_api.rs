@@ -1,5 +1,5 @@
-//! Tests the HTTP port for clients. They read conversations, histories and edits directly from the node, with their login token and without a
-//! backend.
+//! Tests the HTTP port for clients. They read conversations, histories and edits directly from the node, with their
+//! login token and without a backend.
 
 use std::path::Path;
 
@@ -81,11 +81,15 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     let api = node.api().await?;
     let ws = node.ws().await?;
     let client_api_url = format!("http://{}", node.address("clients").await?);
-    let (mut ann, mut ben) = (login(&api, (&client_api_url, &ws), "ann").await?, login(&api, (&client_api_url, &ws), "ben").await?);
+    let (mut ann, mut ben) =
+        (login(&api, (&client_api_url, &ws), "ann").await?, login(&api, (&client_api_url, &ws), "ben").await?);
     let id = ann.send("ben", PERSON, "at two").await?["message_id"].as_str().context("an id")?.to_owned();
     ben.wait_message("at two").await?;
     // The conversation appears shortly after the first message.
-    wk_testkit::wait_until("a list with the chat", async || Ok((conversation_texts(&mut ben).await? == ["at two"]).then_some(()))).await?;
+    wk_testkit::wait_until("a list with the chat", async || {
+        Ok((conversation_texts(&mut ben).await? == ["at two"]).then_some(()))
+    })
+    .await?;
     ben.send_command(json!({"cmd": "open", "channel_id": "ann", "channel_type": PERSON})).await?;
     let opened = ben.wait_event("opened", |_| true).await?;
     ensure!(opened["messages"][0]["text"] == "at two", "{opened}");
@@ -94,10 +98,12 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     for (uid, expected) in [("ben", Some("not_yours")), ("ann", None)] {
         let peer = if uid == "ann" { "ben" } else { "ann" };
         let request = json!({
-            "channel_id": peer, "channel_type": PERSON, "message_id": id, "expected_version": "0", "expected_content_epoch": "",
+            "channel_id": peer, "channel_type": PERSON, "message_id": id, "expected_version": "0",
+                "expected_content_epoch": "",
             "request_id": uid, "payload": STANDARD.encode(json!({"type": 1, "content": "at four"}).to_string()),
         });
-        let (status, response) = Api::for_user(&client_api_url, uid, &user_token(uid))?.post("/message/update", &request).await?;
+        let (status, response) =
+            Api::for_user(&client_api_url, uid, &user_token(uid))?.post("/message/update", &request).await?;
         ensure!(
             status == if expected.is_some() { 403 } else { 200 } && response["code"].as_str() == expected,
             "{uid}: {status} {response}"
@@ -113,8 +119,9 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
 
     // Only somebody with whom Ben chats sees that he is online.
     let sees_ben_online = async |uid: &str| {
-        let (_, response) =
-            Api::for_user(&client_api_url, uid, &user_token(uid))?.get("/channel/readers?channel_id=ben&channel_type=1").await?;
+        let (_, response) = Api::for_user(&client_api_url, uid, &user_token(uid))?
+            .get("/channel/readers?channel_id=ben&channel_type=1")
+            .await?;
         let response: Value = serde_json::from_str(&response)?;
         let members = response["members"].as_array().context("members")?;
         anyhow::Ok(members.iter().find(|member| member["uid"] == "ben").context("ben")?["online"] == 1)
@@ -130,7 +137,8 @@ async fn run_chat_scenario(node: &Node) -> anyhow::Result<()> {
     let ben_api = Api::for_user(&client_api_url, "ben", &user_token("ben"))?;
     // Ben's requests always claim to come from ann. The node must ignore that.
     let read = async |channel: (&str, u8)| {
-        let request = json!({"uid": "ann", "login_uid": "ann", "channel_id": channel.0, "channel_type": channel.1, "limit": 9});
+        let request =
+            json!({"uid": "ann", "login_uid": "ann", "channel_id": channel.0, "channel_type": channel.1, "limit": 9});
         let (status, response) = ben_api.post("/channel/messagesync", &request).await?;
         anyhow::Ok((status, response["messages"].as_array().map_or(0, Vec::len)))
     };

@@ -1,4 +1,5 @@
-//! Three whole nodes, set up as in `docs/cluster.md`. One node serves requests, and the others keep replicas of its data.
+//! Three whole nodes, set up as in `docs/cluster.md`. One node serves requests, and the others keep replicas of its
+//! data.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::Path;
@@ -32,7 +33,8 @@ fn free_ports() -> impl Iterator<Item = u16> {
 fn node_options(id: u16, port: u16, extra_yaml: &str) -> Options {
     Options {
         extra_yaml: format!(
-            "{SLOW_RAFT_CONFIG}cluster:\n  nodeId: {id}\n  {FEW_GROUPS_CONFIG}\n  addr: tcp://127.0.0.1:{port}\n{extra_yaml}"
+            "{SLOW_RAFT_CONFIG}cluster:\n  nodeId: {id}\n  {FEW_GROUPS_CONFIG}\n  addr: tcp://127.0.0.1:{port}\n\
+             {extra_yaml}"
         ),
     }
 }
@@ -89,7 +91,8 @@ async fn start_three_nodes_with(extra_yaml: &str) -> anyhow::Result<[Node; 3]> {
     ];
     let in_sync = poll_until("whole copies", async || {
         let nodes = list_nodes(&all[0]).await?;
-        let in_sync = |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
+        let in_sync =
+            |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
         Ok(nodes.len() == 3 && nodes.iter().all(in_sync))
     });
     in_sync.await.with_context(|| all[0].log_tail())?;
@@ -125,8 +128,9 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     edit_config(&first, "  nodeId: 1001\n", &format!("  nodeId: 1001\n  {TOKEN_CONFIG}\n"))?;
     first.wkctl_ok(&["reload", "--apply"]).await?;
 
-    let join_config =
-        |token: &str| format!("  {token}\n  seed: 1001@127.0.0.1:{first_port}\nexternal:\n  tcpAddr: copy.example.com:5100\n");
+    let join_config = |token: &str| {
+        format!("  {token}\n  seed: 1001@127.0.0.1:{first_port}\nexternal:\n  tcpAddr: copy.example.com:5100\n")
+    };
     let second = Node::spawn(&node_options(1002, port()?, &join_config("token: of another cluster.")))?;
     let explained = poll_until("a reason", async || {
         let output = second.wkctl(&["why", "cluster"]).await?;
@@ -134,7 +138,10 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     });
     explained.await.with_context(|| second.log_tail())?;
     let refused = second.wkctl(&["nodes"]).await?;
-    ensure!(String::from_utf8_lossy(&refused.stderr).contains("this node has not started yet: it waits for other nodes"), "{refused:?}");
+    ensure!(
+        String::from_utf8_lossy(&refused.stderr).contains("this node has not started yet: it waits for other nodes"),
+        "{refused:?}"
+    );
     edit_config(&second, "token: of another cluster.", TOKEN_CONFIG)?;
     second.wkctl_ok(&["reload", "--apply"]).await?;
     second.wait_state("ready").await?;
@@ -144,7 +151,10 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
         let all = list_nodes(&first).await?;
         Ok(all.len() == 3
             && all.iter().all(|node| {
-                node["state"] == "up" && node["waits_for"] == json!([]) && node["groups_missing"] == 0 && node["entries_behind"] == 0
+                node["state"] == "up"
+                    && node["waits_for"] == json!([])
+                    && node["groups_missing"] == 0
+                    && node["entries_behind"] == 0
             }))
     });
     in_sync.await.with_context(|| format!("{}{}{}", first.log_tail(), second.log_tail(), third.log_tail()))?;
@@ -153,7 +163,10 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
         let api = follower.api().await?;
         let (code, route) = api.get("/route").await?;
         ensure!(code == 200 && route.contains("copy.example.com:5100"), "each node names itself: {code} {route}");
-        ensure!(api.get("/health").await?.0 == 200 && api.history("ann", "g", 2).await?.len() == 2, "a copy forwards requests");
+        ensure!(
+            api.get("/health").await?.0 == 200 && api.history("ann", "g", 2).await?.len() == 2,
+            "a copy forwards requests"
+        );
         ensure!(follower.wkctl_ok(&["nodes"]).await?.contains("keeps a copy"));
         for list in ["webhooks", "plugins"] {
             follower.wkctl_ok(&[list]).await.context("the node that serves answers")?;
@@ -167,9 +180,9 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
     let read_api_file = |node: &Node, name: &str| std::fs::read(node.dir().join("data/api").join(name)).ok();
     poll_until("what the api keeps on all nodes", async || {
         let is_replicated = |name| {
-            [&second, &third]
-                .iter()
-                .all(|follower| read_api_file(follower, name).is_some_and(|text| read_api_file(&first, name) == Some(text)))
+            [&second, &third].iter().all(|follower| {
+                read_api_file(follower, name).is_some_and(|text| read_api_file(&first, name) == Some(text))
+            })
         };
         Ok(["ledger", "jwt.secret"].into_iter().all(is_replicated))
     })
@@ -177,20 +190,25 @@ async fn replicas_join_fail_over_and_restore_all_data() -> anyhow::Result<()> {
 
     // The machine that served is lost permanently. Another node serves, with all stored data.
     first.kill_all().await?;
-    let successor =
-        wait_serving_node([(&second, 1002), (&third, 1003)]).await.with_context(|| format!("{}{}", second.log_tail(), third.log_tail()))?;
+    let successor = wait_serving_node([(&second, 1002), (&third, 1003)])
+        .await
+        .with_context(|| format!("{}{}", second.log_tail(), third.log_tail()))?;
     ensure!(successor.api().await?.history("ann", "g", 2).await?.len() == 2);
     ensure!(successor.api().await?.get("/user/erase?uid=cat").await? == proof, "an erasure has its proof on each node");
     send(successor, "dHJl").await?;
     // The lost node comes back as a follower.
     first.restart().await?;
-    poll_until("the one that is back rests", async || Ok(!is_serving(&first, 1001) && first.api().await?.get("/route").await?.0 == 200))
-        .await?;
+    poll_until("the one that is back rests", async || {
+        Ok(!is_serving(&first, 1001) && first.api().await?.get("/route").await?.0 == 200)
+    })
+    .await?;
     first.stop().await?;
     let last_backup = third.dir().join("after.tar");
     third.wkctl_ok(&["backup", path_str(&last_backup)?]).await?;
     drop((first, second));
-    let restored = Node::start_restored(&[&last_backup], &Options { extra_yaml: format!("cluster:\n  {FEW_GROUPS_CONFIG}\n") }).await?;
+    let restored =
+        Node::start_restored(&[&last_backup], &Options { extra_yaml: format!("cluster:\n  {FEW_GROUPS_CONFIG}\n") })
+            .await?;
     ensure!(restored.api().await?.history("ann", "g", 2).await?.len() == 3, "{}", restored.log_tail());
     Ok(())
 }
@@ -215,7 +233,8 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     let in_sync = async |log_tail: &dyn Fn() -> String, ids: [u16; 2]| {
         let all = poll_until("whole copies", async || {
             let all = list_nodes(&first).await?;
-            let in_sync = |node: &Value| node["state"] == "up" && node["groups_missing"] == 0 && node["entries_behind"] == 0;
+            let in_sync =
+                |node: &Value| node["state"] == "up" && node["groups_missing"] == 0 && node["entries_behind"] == 0;
             Ok(all.iter().map(|node| node["id"].as_u64()).eq(ids.map(|id| Some(id.into()))) && all.iter().all(in_sync))
         });
         all.await.with_context(|| format!("{}{}", first.log_tail(), log_tail()))
@@ -223,7 +242,10 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     let mut lost = Node::start(&node_options(1002, port()?, &join_config)).await?;
     in_sync(&|| lost.log_tail(), [1001, 1002]).await?;
     lost.kill_all().await?;
-    poll_until("the loss", async || Ok(list_nodes(&first).await?.iter().any(|node| node["id"] == 1002 && node["state"] == "away"))).await?;
+    poll_until("the loss", async || {
+        Ok(list_nodes(&first).await?.iter().any(|node| node["id"] == 1002 && node["state"] == "away"))
+    })
+    .await?;
 
     let refused = first.wkctl(&["nodes", "upgrade"]).await?;
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();
@@ -252,7 +274,8 @@ async fn lost_replica_is_replaced_by_new_node() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Two of five nodes may die at once, even the one that serves. An operator then removes the lost nodes, and the others continue as three.
+/// Two of five nodes may die at once, even the one that serves. An operator then removes the lost nodes, and the others
+/// continue as three.
 #[tokio::test]
 async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let _machine = MACHINE_LOCK.lock().await;
@@ -267,7 +290,8 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
         poll_until("whole copies", async || {
             let all: Value = serde_json::from_str(&node.wkctl_ok(&["nodes", "-o", "json"]).await?)?;
             let nodes = all["nodes"].as_array().context("nodes")?;
-            let in_sync = |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
+            let in_sync =
+                |node: &Value| node["state"] == "up" && node["waits_for"] == json!([]) && node["entries_behind"] == 0;
             Ok(all["votes"] == json!(voters) && nodes.len() == voters.len() && nodes.iter().all(in_sync))
         })
         .await
@@ -283,10 +307,16 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let fifth = Node::start(&node_options(1005, port()?, &join_config)).await?;
     send(&fourth, "dHdv").await?;
     in_sync(&first, &[1001, 1002, 1003, 1004, 1005]).await?;
-    ensure!(fifth.instance("gateway@0").await?.generation == 1, "a joining node must not restart its gateway: {}", fifth.log_tail());
+    ensure!(
+        fifth.instance("gateway@0").await?.generation == 1,
+        "a joining node must not restart its gateway: {}",
+        fifth.log_tail()
+    );
 
     tokio::try_join!(first.kill_all(), fourth.kill_all())?;
-    let successor = wait_serving_node([(&second, 1002), (&third, 1003), (&fifth, 1005)]).await.with_context(|| second.log_tail())?;
+    let successor = wait_serving_node([(&second, 1002), (&third, 1003), (&fifth, 1005)])
+        .await
+        .with_context(|| second.log_tail())?;
     send(&second, "dHJl").await?;
     let live_id = if is_serving(&fifth, 1005) { "1002" } else { "1005" };
     let refused = successor.wkctl(&["nodes", "remove", live_id]).await?;

@@ -1,4 +1,5 @@
-//! Tests which users get conversations and commands: for each type of channel, and after conversations were switched off for a while.
+//! Tests which users get conversations and commands: for each type of channel, and after conversations were switched
+//! off for a while.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,8 @@ type ChannelTypes = (Vec<u64>, Vec<u64>);
 
 async fn channel_types(api: &Api, uid: &str) -> anyhow::Result<ChannelTypes> {
     let types = |list: &Value| {
-        let mut types: Vec<u64> = list.as_array().into_iter().flatten().filter_map(|c| c["channel_type"].as_u64()).collect();
+        let mut types: Vec<u64> =
+            list.as_array().into_iter().flatten().filter_map(|c| c["channel_type"].as_u64()).collect();
         types.sort_unstable();
         types
     };
@@ -33,7 +35,10 @@ async fn channel_types(api: &Api, uid: &str) -> anyhow::Result<ChannelTypes> {
 }
 
 /// Waits until users have these conversations and commands. Some appear shortly after the answer to their message.
-async fn wait_channel_types<const USERS: usize>(node: &Node, expected: [(&str, ChannelTypes); USERS]) -> anyhow::Result<()> {
+async fn wait_channel_types<const USERS: usize>(
+    node: &Node,
+    expected: [(&str, ChannelTypes); USERS],
+) -> anyhow::Result<()> {
     let api = node.api().await?;
     let expected = BTreeMap::from(expected);
     let mut found = BTreeMap::new();
@@ -95,7 +100,8 @@ async fn enabling_conversations_backfills_them() -> anyhow::Result<()> {
     node.stop().await?;
     node.restart().await?;
     // The denied user has no conversation.
-    wait_channel_types(&node, [("ann", (vec![1, 2], vec![])), ("ben", (vec![2], vec![])), ("cat", (vec![], vec![]))]).await?;
+    wait_channel_types(&node, [("ann", (vec![1, 2], vec![])), ("ben", (vec![2], vec![])), ("cat", (vec![], vec![]))])
+        .await?;
     let response = node.api().await?.post_ok("/conversation/sync", &json!({"uid": "ann", "msg_count": 1})).await?;
     let unread: Vec<_> = response.as_array().into_iter().flatten().map(|c| c["unread"].as_u64()).collect();
     assert_eq!(unread, [Some(0), Some(0)], "what was written before counts as read");
@@ -106,7 +112,12 @@ async fn enabling_conversations_backfills_them() -> anyhow::Result<()> {
 async fn first_release_data_gets_conversations_on_upgrade() -> anyhow::Result<()> {
     let data = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster/testdata/folder/v2");
     let cluster = "mode: test\ncluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:0\n  slotGroupCount: 2\n";
-    let node = Node::start_with_data(&data, &Options { extra_yaml: cluster.to_owned() }, &[("WK_FAULT_RAISE_AFTER_MS", "500")]).await?;
+    let node = Node::start_with_data(
+        &data,
+        &Options { extra_yaml: cluster.to_owned() },
+        &[("WK_FAULT_RAISE_AFTER_MS", "500")],
+    )
+    .await?;
     let api = node.api().await?;
     let members: Value = serde_json::from_str(&api.get("/cluster/channels/g1/2/subscribers").await?.1)?;
     let members: Vec<&str> = members.as_array().into_iter().flatten().filter_map(Value::as_str).collect();
@@ -114,7 +125,10 @@ async fn first_release_data_gets_conversations_on_upgrade() -> anyhow::Result<()
     for uid in members {
         wait_channel_types(&node, [(uid, (vec![2], vec![]))]).await?;
         let response = api.post_ok("/conversation/sync", &json!({"uid": uid, "msg_count": 100})).await?;
-        anyhow::ensure!(response[0]["unread"] == 0 && response[0]["recents"].as_array().is_some_and(|all| all.len() > 10), "{response}");
+        anyhow::ensure!(
+            response[0]["unread"] == 0 && response[0]["recents"].as_array().is_some_and(|all| all.len() > 10),
+            "{response}"
+        );
     }
     Ok(())
 }
@@ -133,8 +147,8 @@ async fn sdk_only_master_device_acknowledges_commands() -> anyhow::Result<()> {
     }
     let payload = STANDARD.encode(json!({"type": 99, "cmd": "look"}).to_string());
     for (channel, channel_type) in [("g1", 2), ("ann", 1), ("ben", 1)] {
-        let body =
-            json!({"from_uid": "cat", "channel_id": channel, "channel_type": channel_type, "payload": payload, "header": {"sync_once": 1}});
+        let body = json!({"from_uid": "cat", "channel_id": channel, "channel_type": channel_type, "payload": payload,
+            "header": {"sync_once": 1}});
         api.post_ok("/message/send", &body).await?;
     }
     for user in &mut users {
@@ -143,5 +157,9 @@ async fn sdk_only_master_device_acknowledges_commands() -> anyhow::Result<()> {
         }
     }
     // Only a master device acknowledges commands. ben has a slave device, and cat is offline.
-    wait_channel_types(&node, [("ann", (vec![2], vec![])), ("ben", (vec![2], vec![1, 2])), ("cat", (vec![2], vec![1, 1, 2]))]).await
+    wait_channel_types(
+        &node,
+        [("ann", (vec![2], vec![])), ("ben", (vec![2], vec![1, 2])), ("cat", (vec![2], vec![1, 1, 2]))],
+    )
+    .await
 }

@@ -1,4 +1,5 @@
-//! Data that apps with the published SDKs show after a login: conversations with unread messages, history, offline commands.
+//! Data that apps with the published SDKs show after a login: conversations with unread messages, history, offline
+//! commands.
 
 use anyhow::Context;
 use base64::Engine as _;
@@ -22,7 +23,8 @@ async fn send_command(api: &Api, target: Value, name: &str) -> anyhow::Result<()
     api.post_ok("/message/send", &body).await.map(drop)
 }
 
-/// Polls until the user has `unread` unread messages. The conversation of a pair appears shortly after its first message.
+/// Polls until the user has `unread` unread messages. The conversation of a pair appears shortly after its first
+/// message.
 async fn wait_conversations(user: &mut SdkUser, unread: u64) -> anyhow::Result<Value> {
     let deadline = tokio::time::Instant::now() + wk_testkit::TEST_TIMEOUT;
     loop {
@@ -41,8 +43,11 @@ async fn sdk_users_sync_offline_messages_and_commands() -> anyhow::Result<()> {
     let (api, ws) = (node.api().await?, node.ws().await?);
     let addr = api.base_url().to_owned();
     api.create_group("g1", &["ann", "ben", "cat"]).await?;
-    for (channel_id, channel_type, content) in [("g1", 2, "to all"), ("ben", 1, "hi ben"), ("cat", 1, "hi cat"), ("g1", 2, "again")] {
-        let body = json!({"from_uid": "ann", "channel_id": channel_id, "channel_type": channel_type, "payload": text_payload(content)});
+    for (channel_id, channel_type, content) in
+        [("g1", 2, "to all"), ("ben", 1, "hi ben"), ("cat", 1, "hi cat"), ("g1", 2, "again")]
+    {
+        let body = json!({"from_uid": "ann", "channel_id": channel_id, "channel_type": channel_type,
+            "payload": text_payload(content)});
         api.post_ok("/message/send", &body).await?;
     }
     send_command(&api, json!({"channel_id": "g1", "channel_type": 2}), "group").await?;
@@ -60,8 +65,8 @@ async fn sdk_users_sync_offline_messages_and_commands() -> anyhow::Result<()> {
         assert_eq!(user.login(&ws, uid, "any", 1).await?["status"], 1);
         user.send_command(json!({"cmd": "backend", "addr": addr})).await?;
         let listed = wait_conversations(&mut user, 3).await?;
-        let expected =
-            json!([{"channel_id": "g1", "unread": 2, "text": "again"}, {"channel_id": "ann", "unread": 1, "text": format!("hi {uid}")}]);
+        let expected = json!([{"channel_id": "g1", "unread": 2, "text": "again"},
+            {"channel_id": "ann", "unread": 1, "text": format!("hi {uid}")}]);
         assert_eq!(listed, expected, "{uid}\n{}", node.log_tail());
 
         user.send_command(json!({"cmd": "history", "channel_id": "g1", "channel_type": 2, "limit": 10})).await?;
@@ -92,13 +97,15 @@ async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
     assert_eq!(cat.login(&node.ws().await?, "cat", "any", 2).await?["status"], 1);
     // Phones use protocol version 4, which has no events.
     let mut phone = Client::connect(node.tcp().await?, &Login { version: 4, ..Login::new("cat") }).await?;
-    let start = json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "payload": text_payload(""), "is_stream": 1, "client_msg_no": "s1"});
+    let start = json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "payload": text_payload(""),
+        "is_stream": 1, "client_msg_no": "s1"});
     api.post_ok("/message/send", &start).await?;
     assert_eq!(cat.wait_event("message", |_| true).await?["from_uid"], "robot");
     let needle = ["It ", "is ", "late."];
     for (id, word) in needle.iter().enumerate() {
         let event = json!({
-            "from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1", "event_id": format!("e{id}"),
+            "from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1",
+                "event_id": format!("e{id}"),
             "event_type": "stream.delta", "payload": {"kind": "text", "delta": word},
         });
         api.post_ok("/message/event", &event).await?;
@@ -111,29 +118,42 @@ async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
         );
     }
     let close = json!({
-        "from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1", "event_id": "end", "event_type": "stream.close",
+        "from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1", "event_id": "end",
+            "event_type": "stream.close",
     });
     api.post_ok("/message/event", &close).await?;
     assert_eq!(cat.wait_event("custom", |_| true).await?["type"], "stream.close");
     let message = phone.next_message().await?;
-    assert_eq!(String::from_utf8(message.payload)?, json!({"type": 1, "content": needle.concat()}).to_string(), "its first and only copy");
+    assert_eq!(
+        String::from_utf8(message.payload)?,
+        json!({"type": 1, "content": needle.concat()}).to_string(),
+        "its first and only copy"
+    );
     let history = api.history("cat", "robot", 1).await?;
     assert_eq!((&history[0]["stream_data"], &history[0]["end"]), (&json!(STANDARD.encode(needle.concat())), &json!(1)));
     // Clients without support for streams find the whole text in the message.
     let full_payload = json!(text_payload(&needle.concat()));
     assert_eq!((&history[0]["payload"], &history[0]["version"]), (&full_payload, &json!("1")));
     let event_sync = json!({"from_uid": "robot", "channel_id": "cat", "channel_type": 1, "client_msg_no": "s1"});
-    assert_eq!(api.post_ok("/message/eventsync", &event_sync).await?["data"]["events"][0]["payload"]["text"], needle.concat());
+    assert_eq!(
+        api.post_ok("/message/eventsync", &event_sync).await?["data"]["events"][0]["payload"]["text"],
+        needle.concat()
+    );
     let list = api.post_ok("/conversation/sync", &json!({"uid": "cat", "msg_count": 1})).await?;
     assert_eq!(list[0]["recents"][0]["payload"], full_payload);
     let recall = json!({
-        "login_uid": "cat", "channel_id": "robot", "channel_type": 1, "message_id": history[0]["message_idstr"], "expected_version": "1",
+        "login_uid": "cat", "channel_id": "robot", "channel_type": 1, "message_id": history[0]["message_idstr"],
+            "expected_version": "1",
         "payload": text_payload("recalled"),
     });
     assert_eq!(api.post_ok("/message/update", &recall).await?["data"]["version"], "2");
     let history = api.history("cat", "robot", 1).await?;
     assert_eq!((&history[0]["payload"], &history[0]["stream_data"]), (&json!(text_payload("recalled")), &json!(null)));
-    assert_eq!(api.post_ok("/message/eventsync", &event_sync).await?["data"]["events"], json!([]), "a recalled text is nowhere");
+    assert_eq!(
+        api.post_ok("/message/eventsync", &event_sync).await?["data"]["events"],
+        json!([]),
+        "a recalled text is nowhere"
+    );
 
     // A user sets the stream bit, and takes the number of the recalled answer or a new one.
     phone.setting = wk_wire::Setting::from_byte(2);
@@ -142,7 +162,8 @@ async fn sdk_user_receives_stream_deltas() -> anyhow::Result<()> {
         let id = phone.wait_ack(sent).await?.message_id.to_string();
         let history = api.history("cat", "robot", 1).await?;
         assert!(history.iter().all(|message| message["stream_data"].is_null()), "{history:?}");
-        crate::edits::edit_message(&api, "cat", ("robot", 1), &id, 0, &json!({"type": 1, "content": "recalled"})).await?;
+        crate::edits::edit_message(&api, "cat", ("robot", 1), &id, 0, &json!({"type": 1, "content": "recalled"}))
+            .await?;
     }
     Ok(())
 }
@@ -153,7 +174,8 @@ async fn streams_sharing_client_msg_no_reach_phones_separately() -> anyhow::Resu
     let api = node.api().await?;
     let event = async |group: &str, channel_type: &str| {
         let event = json!({
-            "channel_id": group, "channel_type": 2, "client_msg_no": "answer", "event_id": channel_type, "event_type": channel_type,
+            "channel_id": group, "channel_type": 2, "client_msg_no": "answer", "event_id": channel_type,
+                "event_type": channel_type,
             "payload": {"kind": "text", "delta": format!("for {group}")},
         });
         api.post_ok("/message/event", &event).await
@@ -161,7 +183,8 @@ async fn streams_sharing_client_msg_no_reach_phones_separately() -> anyhow::Resu
     for group in ["one", "two"] {
         api.create_group(group, &["cat"]).await?;
         let start = json!({
-            "from_uid": "robot", "channel_id": group, "channel_type": 2, "payload": text_payload(""), "is_stream": 1, "client_msg_no": "answer",
+            "from_uid": "robot", "channel_id": group, "channel_type": 2, "payload": text_payload(""), "is_stream": 1,
+                "client_msg_no": "answer",
         });
         api.post_ok("/message/send", &start).await?;
         event(group, "stream.delta").await?;
@@ -182,23 +205,32 @@ async fn sender_gets_read_counts_per_message() -> anyhow::Result<()> {
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben", "cat"]).await?;
     for content in ["one", "two"] {
-        let message = json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": text_payload(content)});
+        let message =
+            json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": text_payload(content)});
         api.post_ok("/message/send", &message).await?;
     }
     // Ben has read only the first message.
-    api.post_ok("/conversations/setUnread", &json!({"uid": "ben", "channel_id": "g", "channel_type": 2, "read_to_msg_seq": 1})).await?;
+    api.post_ok(
+        "/conversations/setUnread",
+        &json!({"uid": "ben", "channel_id": "g", "channel_type": 2, "read_to_msg_seq": 1}),
+    )
+    .await?;
     api.post_ok("/conversations/clearUnread", &json!({"uid": "cat", "channel_id": "g", "channel_type": 2})).await?;
     let request = json!({"login_uid": "ann", "channel_id": "g", "channel_type": 2, "message_seqs": [1, 2, 3]});
-    let counts = |seq: u32, read: u32, unread: u32| json!({"message_seq": seq, "readed_count": read, "unread_count": unread});
+    let counts =
+        |seq: u32, read: u32, unread: u32| json!({"message_seq": seq, "readed_count": read, "unread_count": unread});
     // The answer may be some seconds old.
     let has_expected_counts = async || {
         let response = api.post_ok("/message/readers", &request).await?;
         Ok((response["messages"] == json!([counts(1, 2, 0), counts(2, 1, 1)])).then_some(()))
     };
-    wk_testkit::wait_until("the readers of both messages", has_expected_counts).await.map_err(|err| err.context(node.log_tail()))
+    wk_testkit::wait_until("the readers of both messages", has_expected_counts)
+        .await
+        .map_err(|err| err.context(node.log_tail()))
 }
 
-/// Items that wait for a gateway that hangs do not delay offline users: they get their commands and the new conversations.
+/// Items that wait for a gateway that hangs do not delay offline users: they get their commands and the new
+/// conversations.
 #[tokio::test]
 async fn hung_gateway_does_not_delay_offline_commands() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
@@ -220,19 +252,22 @@ async fn hung_gateway_does_not_delay_offline_commands() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// An acknowledgement names only a sequence. Several answers can end with the same sequence, so it may belong to any of them.
+/// An acknowledgement names only a sequence. Several answers can end with the same sequence, so it may belong to any of
+/// them.
 #[tokio::test]
 async fn commands_of_lost_sync_response_are_redelivered() -> anyhow::Result<()> {
     let node = Node::start(&Options::default()).await?;
     let api = node.api().await?;
     let send = async |from: &str| {
-        let body =
-            json!({"from_uid": from, "channel_id": "ann", "channel_type": 1, "payload": text_payload("x"), "header": {"sync_once": 1}});
+        let body = json!({"from_uid": from, "channel_id": "ann", "channel_type": 1, "payload": text_payload("x"),
+            "header": {"sync_once": 1}});
         api.post_ok("/message/send", &body).await.map(drop)
     };
     let pending_commands = async |limit: u8| {
         let commands = api.post_ok("/message/sync", &json!({"uid": "ann", "limit": limit})).await?;
-        let describe = |command: &Value| format!("{} {}", command["from_uid"].as_str().unwrap_or_default(), command["message_seq"]);
+        let describe = |command: &Value| {
+            format!("{} {}", command["from_uid"].as_str().unwrap_or_default(), command["message_seq"])
+        };
         anyhow::Ok(commands.as_array().into_iter().flatten().map(describe).collect::<Vec<_>>().join(", "))
     };
     for from in ["ben", "ben", "cat"] {

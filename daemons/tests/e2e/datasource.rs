@@ -61,7 +61,10 @@ async fn members_are_pulled_from_datasource() -> anyhow::Result<()> {
     };
     assert_eq!(wk_testkit::wait_until("an answer of the backend", try_send).await?, 1);
     assert_eq!(ben.next_message().await?.from_uid, "ann");
-    assert_eq!([send_until_decided(&mut ben, "g", "n1").await?, send_until_decided(&mut eve, "g", "n2").await?], [1, 4]);
+    assert_eq!(
+        [send_until_decided(&mut ben, "g", "n1").await?, send_until_decided(&mut eve, "g", "n2").await?],
+        [1, 4]
+    );
     assert_eq!(send_until_decided(&mut ann, "unknown", "n3").await?, 3);
 
     // The stored rows remain when the backend fails. A restarted worker asks again, and only differences are written.

@@ -26,7 +26,10 @@ fn read_repo_file(path: &str) -> anyhow::Result<String> {
 fn code_block(page: &str, language: &str, needle: &str) -> anyhow::Result<String> {
     let (text, fence) = (read_repo_file(page)?, format!("```{language}\n"));
     let mut blocks = text.split(&fence).skip(1).filter_map(|rest| rest.split("```").next());
-    blocks.find(|block| block.contains(needle)).map(str::to_owned).with_context(|| format!("{page} has no sample with {needle}"))
+    blocks
+        .find(|block| block.contains(needle))
+        .map(str::to_owned)
+        .with_context(|| format!("{page} has no sample with {needle}"))
 }
 
 async fn login(node: &Node, uid: &str) -> anyhow::Result<SdkUser> {
@@ -44,18 +47,29 @@ async fn readme_example_message_reaches_js_sdk() -> anyhow::Result<()> {
     let (api, documented_addr) = (node.api().await?, "127.0.0.1:5001");
     ensure!(example.contains(documented_addr), "{example}");
     let mut shell = Command::new("sh");
-    let output = shell.arg("-ec").arg(example.replace(documented_addr, api.base_url())).stdin(Stdio::null()).output().await?;
-    ensure!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains(r#""message_seq":1,"#), "{output:?}");
+    let output =
+        shell.arg("-ec").arg(example.replace(documented_addr, api.base_url())).stdin(Stdio::null()).output().await?;
+    ensure!(
+        output.status.success() && String::from_utf8_lossy(&output.stdout).contains(r#""message_seq":1,"#),
+        "{output:?}"
+    );
     ensure!(ann.wait_message("hi").await?["from_uid"] == "ben");
     Ok(())
 }
 
-/// Starts an example backend from a guide, on a free port instead of the printed `documented_port`. The backend ends when the result is dropped.
+/// Starts an example backend from a guide, on a free port instead of the printed `documented_port`. The backend ends
+/// when the result is dropped.
 async fn start_backend(text: &str, documented_port: &str) -> anyhow::Result<(ReservedPort, tokio::process::Child)> {
     let port = ReservedPort::new()?;
     ensure!(text.contains(documented_port), "{text}");
     let text = text.replace(documented_port, &port.addr().port().to_string());
-    let child = Command::new("python3").arg("-c").arg(text).stdin(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn()?;
+    let child = Command::new("python3")
+        .arg("-c")
+        .arg(text)
+        .stdin(Stdio::null())
+        .stderr(Stdio::null())
+        .kill_on_drop(true)
+        .spawn()?;
     wk_testkit::wait_until("the backend", async || Ok(TcpStream::connect(port.addr()).await.ok())).await?;
     Ok((port, child))
 }
@@ -64,7 +78,8 @@ async fn start_backend(text: &str, documented_port: &str) -> anyhow::Result<(Res
 async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
     let (port, _backend) = start_backend(&code_block("docs/hooks.md", "python", "spam")?, "8090").await?;
     // With `refuse`, a message cannot pass because of a timeout.
-    let extra_yaml = format!("hooks:\n  beforeSend:\n    url: http://{port}/\n    timeout: 3s\n    onTimeout: refuse\n");
+    let extra_yaml =
+        format!("hooks:\n  beforeSend:\n    url: http://{port}/\n    timeout: 3s\n    onTimeout: refuse\n");
     let node = Node::start(&Options { extra_yaml }).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben"]).await?;
@@ -74,13 +89,20 @@ async fn hook_example_refuses_every_spelling_of_word() -> anyhow::Result<()> {
         let try_send = async || Ok(Some(ann.send("g", 2, text).await?["reason"].take()).filter(|reason| *reason != 15));
         ensure!(wk_testkit::wait_until("an outcome", try_send).await? == expected, "{text}\n{}", node.log_tail());
     }
-    for (payload, reason) in
-        [(r#"{"type":1,"content":"\u0073pam"}"#, json!(11)), ("spam", json!(11)), (r#"{"type":1,"content":"eggs"}"#, json!(null))]
-    {
-        let message = json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": STANDARD.encode(payload)});
-        let try_post = async || Ok(Some(api.post("/message/send", &message).await?).filter(|(status, _)| *status == 200));
+    for (payload, reason) in [
+        (r#"{"type":1,"content":"\u0073pam"}"#, json!(11)),
+        ("spam", json!(11)),
+        (r#"{"type":1,"content":"eggs"}"#, json!(null)),
+    ] {
+        let message =
+            json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": STANDARD.encode(payload)});
+        let try_post =
+            async || Ok(Some(api.post("/message/send", &message).await?).filter(|(status, _)| *status == 200));
         let (_, response) = wk_testkit::wait_until("an answer", try_post).await?;
-        ensure!(response["data"]["message_id"].is_i64() && response["data"]["reason"] == reason, "{payload}: {response}");
+        ensure!(
+            response["data"]["message_id"].is_i64() && response["data"]["reason"] == reason,
+            "{payload}: {response}"
+        );
     }
     ben.wait_message("eggs").await?;
     let texts: Vec<_> = ben.pending_events("message").into_iter().map(|message| &message["text"]).collect();
@@ -94,8 +116,9 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
     let api = node.api().await?;
     let page = "docs/edits.md";
     let documented_addr = "http://127.0.0.1:5001";
-    let example =
-        |language: &str, needle: &str| code_block(page, language, needle).map(|text| text.replace(documented_addr, api.base_url()));
+    let example = |language: &str, needle: &str| {
+        code_block(page, language, needle).map(|text| text.replace(documented_addr, api.base_url()))
+    };
     let (port, _backend) = start_backend(&example("python", "/channel/messageupdates")?, "8092").await?;
     api.create_group("team", &["ann", "ben"]).await?;
     let mut ids = Vec::new();
@@ -106,9 +129,11 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
     }
     // A phone sends the highest `extra_version` that it has stored.
     let changes_for = async |uid: &str, version: &Value| {
-        let request = json!({"channel_id": "team", "channel_type": 2, "extra_version": version, "limit": 100}).to_string();
+        let request =
+            json!({"channel_id": "team", "channel_type": 2, "extra_version": version, "limit": 100}).to_string();
         let mut curl = Command::new("curl");
-        curl.args(["-sSf", "-H", &format!("uid: {uid}"), "-d", &request]).arg(format!("http://{port}/message/extra/sync"));
+        curl.args(["-sSf", "-H", &format!("uid: {uid}"), "-d", &request])
+            .arg(format!("http://{port}/message/extra/sync"));
         let output = curl.stdin(Stdio::null()).output().await?;
         ensure!(output.status.success(), "{output:?}\n{}", node.log_tail());
         anyhow::Ok(serde_json::from_slice::<Vec<Value>>(&output.stdout)?)
@@ -121,7 +146,10 @@ async fn edit_examples_work_with_example_backend() -> anyhow::Result<()> {
     let output = Command::new("sh").arg("-ec").arg(command.replace(id, &ids[0])).stdin(Stdio::null()).output().await?;
     ensure!(String::from_utf8_lossy(&output.stdout).contains(r#""version":"1""#), "{output:?}");
     let first = changes(&json!(0)).await?;
-    ensure!(first.len() == 1 && first[0]["message_id_str"] == ids[0] && first[0]["content_edit"]["content"] == "Hello!", "{first:?}");
+    ensure!(
+        first.len() == 1 && first[0]["message_id_str"] == ids[0] && first[0]["content_edit"]["content"] == "Hello!",
+        "{first:?}"
+    );
 
     let recall = serde_json::from_str(&example("json", r#""revoke":1"#)?)?;
     edit_message(&api, "ann", ("team", 2), &ids[1], 0, &recall).await?;
@@ -145,19 +173,28 @@ async fn try_backup_script_compares_restore_with_live_node() -> anyhow::Result<(
     let api = node.api().await?;
     api.create_group("g", &["ann"]).await?;
     create_backup(&node, &full, &[]).await?;
-    api.post_ok("/message/send", &json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": STANDARD.encode("hi")}))
-        .await?;
+    api.post_ok(
+        "/message/send",
+        &json!({"from_uid": "ann", "channel_id": "g", "channel_type": 2, "payload": STANDARD.encode("hi")}),
+    )
+    .await?;
     create_backup(&node, &increment, &["--since", full.to_str().context("a path")?]).await?;
 
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../scripts/try-backup");
     let path = format!("{}:{}", bin_dir()?.display(), Env::from_process().get("PATH").unwrap_or_default());
-    let try_backup = |address: String| Command::new(&script).args([&full, &increment]).env("PATH", &path).env("API", address).output();
+    let try_backup = |address: String| {
+        Command::new(&script).args([&full, &increment]).env("PATH", &path).env("API", address).output()
+    };
     // The manager's port refuses requests without a session.
     let refused = try_backup(node.address("manager").await?).await?;
-    ensure!(refused.status.code() == Some(1) && String::from_utf8_lossy(&refused.stderr).contains("Set TOKEN"), "{refused:?}");
+    ensure!(
+        refused.status.code() == Some(1) && String::from_utf8_lossy(&refused.stderr).contains("Set TOKEN"),
+        "{refused:?}"
+    );
     let output = try_backup(node.address("api").await?).await?;
     ensure!(
-        output.status.success() && String::from_utf8_lossy(&output.stdout).contains("1 in the backup, 1 in the node that runs"),
+        output.status.success()
+            && String::from_utf8_lossy(&output.stdout).contains("1 in the backup, 1 in the node that runs"),
         "{output:?}"
     );
     Ok(())

@@ -1,5 +1,5 @@
-//! Tests how users see edits of messages in the upcoming version of the JS SDK. Cases: a normal edit, a lost answer, a conflict, a time without
-//! connection, and a restore from a backup.
+//! Tests how users see edits of messages in the upcoming version of the JS SDK. Cases: a normal edit, a lost answer, a
+//! conflict, a time without connection, and a restore from a backup.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -51,7 +51,8 @@ fn text_body(content: &str) -> Value {
 async fn send(api: &Api, from: &str, channel: (&str, u8), content: &str) -> anyhow::Result<String> {
     let payload = STANDARD.encode(text_body(content).to_string());
     let message = json!({
-        "header": {"red_dot": 1}, "from_uid": from, "channel_id": channel.0, "channel_type": channel.1, "payload": payload,
+        "header": {"red_dot": 1}, "from_uid": from, "channel_id": channel.0, "channel_type": channel.1,
+            "payload": payload,
     });
     Ok(api.post_ok("/message/send", &message).await?["data"]["message_id"].to_string())
 }
@@ -106,7 +107,10 @@ impl EditingUser {
 
     /// Waits until the list of chats shows this text without a manual refresh.
     async fn wait_preview(&mut self, content: &str) -> anyhow::Result<()> {
-        self.0.wait_event("preview", |conversation| conversation["text"] == content && conversation["stale"] == false).await.map(drop)
+        self.0
+            .wait_event("preview", |conversation| conversation["text"] == content && conversation["stale"] == false)
+            .await
+            .map(drop)
     }
 
     /// Asks for the list of chats. Returns the text of the first one, and the number of unread messages in all.
@@ -190,19 +194,26 @@ async fn send_five_messages(api: &Api) -> anyhow::Result<Vec<String>> {
     Ok(ids)
 }
 
-/// Edits these messages in changing order while `faults` runs, and repeats each edit until it is answered. Returns the last text of each message.
-async fn edit_during(api: &Api, ids: &[String], faults: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<Vec<String>> {
+/// Edits these messages in changing order while `faults` runs, and repeats each edit until it is answered. Returns the
+/// last text of each message.
+async fn edit_during(
+    api: &Api,
+    ids: &[String],
+    faults: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<Vec<String>> {
     let (is_done, mut latest) = (AtomicBool::new(false), vec![(String::new(), 0); ids.len()]);
     let edits = async {
         let mut ticker = interval(Duration::from_millis(20));
         for counter in 0.. {
             let is_last = is_done.load(Ordering::Relaxed) && counter >= ids.len();
-            // After the deaths only one message changes. Clients must then also fetch the edits of the other messages, whose notices may have been
-            // lost.
+            // After the deaths only one message changes. Clients must then also fetch the edits of the other messages,
+            // whose notices may have been lost.
             let index = if is_last { 0 } else { (counter * 13 + counter / 5) % ids.len() };
             let (content, version) = (format!("text {counter}"), latest[index].1);
             let started_at = Instant::now();
-            while let Err(err) = edit_message(api, "ann", ("g", GROUP), &ids[index], version, &text_body(&content)).await {
+            while let Err(err) =
+                edit_message(api, "ann", ("g", GROUP), &ids[index], version, &text_body(&content)).await
+            {
                 ensure!(started_at.elapsed() < TEST_TIMEOUT, "{err:#}");
                 ticker.tick().await;
             }
@@ -223,17 +234,21 @@ async fn edit_during(api: &Api, ids: &[String], faults: impl Future<Output = any
     Ok(latest.into_iter().map(|(content, _)| content).collect())
 }
 
-/// Checks that a client shows these texts, and that each of the `apis` returns them in the history and in the list of edits.
+/// Checks that a client shows these texts, and that each of the `apis` returns them in the history and in the list of
+/// edits.
 async fn assert_texts(texts: &[String], client: &mut EditingUser, apis: &[Api]) -> anyhow::Result<()> {
     for content in texts {
         client.wait_updated(content).await?;
     }
-    let expected: Vec<Value> = texts.iter().map(|content| json!(STANDARD.encode(text_body(content).to_string()))).collect();
+    let expected: Vec<Value> =
+        texts.iter().map(|content| json!(STANDARD.encode(text_body(content).to_string()))).collect();
     for api in apis {
-        let history: Vec<Value> = api.history("ann", "g", GROUP).await?.iter().map(|message| message["payload"].clone()).collect();
+        let history: Vec<Value> =
+            api.history("ann", "g", GROUP).await?.iter().map(|message| message["payload"].clone()).collect();
         ensure!(history == expected, "{history:?} should be {expected:?}");
         let request = json!({"login_uid": "ann", "channel_id": "g", "channel_type": GROUP, "update_cursor": "0"});
-        let mut updates = api.post_ok("/channel/messageupdates", &request).await?["updates"].as_array().cloned().unwrap_or_default();
+        let mut updates =
+            api.post_ok("/channel/messageupdates", &request).await?["updates"].as_array().cloned().unwrap_or_default();
         updates.sort_by_key(|message| message["message_idstr"].to_string());
         let updates: Vec<Value> = updates.iter().map(|message| message["payload"].clone()).collect();
         ensure!(updates == expected, "{updates:?} should be {expected:?}");

@@ -1,5 +1,5 @@
-//! A backend decides about messages before they are sent. It refuses and changes messages. It also hangs, dies and comes back, while clients send and
-//! daemons die.
+//! A backend decides about messages before they are sent. It refuses and changes messages. It also hangs, dies and
+//! comes back, while clients send and daemons die.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ fn hook_options(moderator: &Moderator, extra_yaml: &str) -> Options {
 /// Returns the payloads of a group, in order.
 async fn history_texts(node: &Node, group: &str) -> anyhow::Result<Vec<String>> {
     let history = node.api().await?.history("ann", group, 2).await?;
-    let text = |message: &Value| STANDARD.decode(message["payload"].as_str().unwrap_or_default()).map(String::from_utf8);
+    let text =
+        |message: &Value| STANDARD.decode(message["payload"].as_str().unwrap_or_default()).map(String::from_utf8);
     history.iter().map(|message| Ok(text(message)??)).collect()
 }
 
@@ -48,7 +49,8 @@ async fn send_until_decided(client: &mut Client, client_msg_no: &str, payload: &
 #[tokio::test]
 async fn hook_refuses_and_rewrites_messages() -> anyhow::Result<()> {
     let moderator = Moderator::start()?;
-    let node = Node::start(&hook_options(&moderator, "    channelTypes: [2]\n    timeout: 3s\n    onTimeout: refuse")).await?;
+    let node =
+        Node::start(&hook_options(&moderator, "    channelTypes: [2]\n    timeout: 3s\n    onTimeout: refuse")).await?;
     let api = node.api().await?;
     api.create_group("g", &["ann", "ben"]).await?;
     let mut ann = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
@@ -65,7 +67,8 @@ async fn hook_refuses_and_rewrites_messages() -> anyhow::Result<()> {
     assert_eq!(received, [b"hi".to_vec(), b"****".to_vec()]);
     // Messages of the backend itself, and messages in channels for which the hook is off.
     for payload in ["bad", "good"] {
-        let message = json!({"channel_id": "g", "channel_type": 2, "from_uid": "ben", "payload": STANDARD.encode(payload)});
+        let message =
+            json!({"channel_id": "g", "channel_type": 2, "from_uid": "ben", "payload": STANDARD.encode(payload)});
         api.post_ok("/message/send", &message).await?;
     }
     let seq = ann.send("ben", 1, "n4", b"bad").await?;
@@ -99,7 +102,11 @@ async fn unavailable_hook_uses_configured_fallback() -> anyhow::Result<()> {
         assert_eq!(send_next().await?, SUCCESS);
     }
     let probes = metric(&node, "wk_api_hook_seconds_count").await? - requests;
-    assert!(probes <= 1 + start.elapsed().as_secs() / 5, "it is tested every 5 s, not {probes} times in {:?}", start.elapsed());
+    assert!(
+        probes <= 1 + start.elapsed().as_secs() / 5,
+        "it is tested every 5 s, not {probes} times in {:?}",
+        start.elapsed()
+    );
     moderator.set_hanging(false);
     moderator.listen()?;
     wk_testkit::wait_until("a hook that is back", async || Ok((send_next().await? == NOT_ALLOWED).then_some(()))).await
@@ -163,7 +170,8 @@ async fn hook_verdicts_hold_exactly_once_despite_kills() -> anyhow::Result<()> {
     let texts = history_texts(&node, "g").await?;
     for uid in USERS {
         let user_texts: Vec<&String> = texts.iter().filter(|text| text.starts_with(uid)).collect();
-        let expected: Vec<String> = (0..MESSAGES_PER_USER).filter(|n| n % 5 != 3).map(|n| format!("{uid} {n}")).collect();
+        let expected: Vec<String> =
+            (0..MESSAGES_PER_USER).filter(|n| n % 5 != 3).map(|n| format!("{uid} {n}")).collect();
         assert_eq!(user_texts, expected.iter().collect::<Vec<_>>());
     }
     assert_eq!(texts.iter().filter(|text| text.starts_with("bad")).count(), 0);

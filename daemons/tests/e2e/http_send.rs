@@ -1,5 +1,5 @@
-//! Tests messages that backends send over HTTP. Each message that was answered with 200 is in the history at once, and stays there, whichever process
-//! hangs or dies.
+//! Tests messages that backends send over HTTP. Each message that was answered with 200 is in the history at once, and
+//! stays there, whichever process hangs or dies.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -40,7 +40,9 @@ impl HttpLoad {
         let mut accepted = self.accepted.subscribe();
         let target = *accepted.borrow() + count;
         let wait = accepted.wait_for(|&n| n >= target);
-        tokio::time::timeout(TEST_TIMEOUT, wait).await.map_err(|_| anyhow::anyhow!("not {count} more were accepted"))??;
+        tokio::time::timeout(TEST_TIMEOUT, wait)
+            .await
+            .map_err(|_| anyhow::anyhow!("not {count} more were accepted"))??;
         Ok(())
     }
 
@@ -64,8 +66,14 @@ fn base64_value(text: &str) -> Value {
     base64::engine::general_purpose::STANDARD.encode(text).into()
 }
 
-/// Sends until it is stopped. Each text contains its number. Returns the accepted messages. The others may be stored or not.
-async fn run_sender(api: Api, pair: usize, stop: Arc<AtomicBool>, accepted: Arc<watch::Sender<u64>>) -> anyhow::Result<Vec<String>> {
+/// Sends until it is stopped. Each text contains its number. Returns the accepted messages. The others may be stored or
+/// not.
+async fn run_sender(
+    api: Api,
+    pair: usize,
+    stop: Arc<AtomicBool>,
+    accepted: Arc<watch::Sender<u64>>,
+) -> anyhow::Result<Vec<String>> {
     let (from, to) = pair_uids(pair);
     let mut texts = Vec::new();
     for n in 0_u64.. {
@@ -78,7 +86,10 @@ async fn run_sender(api: Api, pair: usize, stop: Arc<AtomicBool>, accepted: Arc<
             continue;
         }
         let page = latest_messages(&api, &to, &from).await?;
-        ensure!(page.iter().any(|m| m["payload"] == base64_value(&text)), "{text} was accepted and is not there: {page:?}");
+        ensure!(
+            page.iter().any(|m| m["payload"] == base64_value(&text)),
+            "{text} was accepted and is not there: {page:?}"
+        );
         texts.push(text);
         accepted.send_modify(|n| *n += 1);
     }
@@ -99,12 +110,12 @@ async fn latest_messages(api: &Api, login_uid: &str, peer: &str) -> anyhow::Resu
     tokio::time::timeout(TEST_TIMEOUT, request).await?
 }
 
-/// The channel worker hangs while a user worker joins, and is killed by the process that hosts the node table. It is then killed again, and so is the
-/// cluster daemon.
+/// The channel worker hangs while a user worker joins, and is killed by the process that hosts the node table. It is
+/// then killed again, and so is the cluster daemon.
 #[tokio::test]
 async fn accepted_messages_survive_faults_during_bucket_move() -> anyhow::Result<()> {
-    let [channel, user, cluster] =
-        ["worker.channel@0", "worker.user@1", "cluster@0"].map(|n| n.parse::<InstanceName>().expect("a name of an instance"));
+    let [channel, user, cluster] = ["worker.channel@0", "worker.user@1", "cluster@0"]
+        .map(|n| n.parse::<InstanceName>().expect("a name of an instance"));
     let mut node = SystemdNode::start("").await?;
     let load = HttpLoad::start(&node)?;
     let run = async {

@@ -1,5 +1,5 @@
-//! `wkctl import`: moves users from an original server to this one, with their tokens, histories and unread messages, while the old server still
-//! runs.
+//! `wkctl import`: moves users from an original server to this one, with their tokens, histories and unread messages,
+//! while the old server still runs.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,9 @@ async fn run_import(node: &Node, args: &[&str]) -> anyhow::Result<(BTreeMap<Stri
     let text = node.wkctl_ok(&args).await.with_context(|| node.log_tail())?;
     let last: Value = serde_json::from_str(text.lines().last().context("no result")?)?;
     let rows = last["rows"].as_array().into_iter().flatten();
-    let imported = rows.filter_map(|row| Some((row["what"].as_str()?.to_owned(), row["taken"].as_u64()?))).filter(|(_, count)| *count > 0);
+    let imported = rows
+        .filter_map(|row| Some((row["what"].as_str()?.to_owned(), row["taken"].as_u64()?)))
+        .filter(|(_, count)| *count > 0);
     Ok((imported.collect(), last.clone()))
 }
 
@@ -31,10 +33,12 @@ async fn read_history(api: &Api, login_uid: &str, channel_id: &str, channel_type
     loop {
         let start = messages.last().map_or(1, |message| message["message_seq"].as_u64().unwrap_or(0) + 1);
         let body = json!({
-            "login_uid": login_uid, "channel_id": channel_id, "channel_type": channel_type, "start_message_seq": start, "end_message_seq": 0,
+            "login_uid": login_uid, "channel_id": channel_id, "channel_type": channel_type, "start_message_seq": start,
+                "end_message_seq": 0,
             "limit": 10, "pull_mode": 1,
         });
-        let page = api.post_ok("/channel/messagesync", &body).await?["messages"].as_array().cloned().unwrap_or_default();
+        let page =
+            api.post_ok("/channel/messagesync", &body).await?["messages"].as_array().cloned().unwrap_or_default();
         if page.is_empty() {
             return Ok(messages);
         }
@@ -42,7 +46,8 @@ async fn read_history(api: &Api, login_uid: &str, channel_id: &str, channel_type
     }
 }
 
-/// Checks that both servers have the same messages. The old server leaves out the flags of the first message in each answer.
+/// Checks that both servers have the same messages. The old server leaves out the flags of the first message in each
+/// answer.
 async fn assert_same_history(
     original: &FakeOriginal,
     node: &Node,
@@ -56,28 +61,41 @@ async fn assert_same_history(
     );
     assert_eq!(expected.len(), actual.len(), "{channel_id}\n{}", node.log_tail());
     for (expected, actual) in expected.iter().zip(&actual) {
-        for name in ["message_id", "message_seq", "client_msg_no", "setting", "from_uid", "expire", "timestamp", "payload", "event_meta"] {
+        for name in [
+            "message_id",
+            "message_seq",
+            "client_msg_no",
+            "setting",
+            "from_uid",
+            "expire",
+            "timestamp",
+            "payload",
+            "event_meta",
+        ] {
             assert_eq!(expected[name], actual[name], "{name} in {channel_id}: {actual}");
         }
     }
     Ok(actual.len())
 }
 
-/// Starts an old server with the recorded test data, plus cases that are missing there: streams, commands, ids with special characters, binary
-/// payloads.
+/// Starts an old server with the recorded test data, plus cases that are missing there: streams, commands, ids with
+/// special characters, binary payloads.
 async fn start_original() -> anyhow::Result<FakeOriginal> {
     let original = FakeOriginal::start("").await?;
     original.add_message("user01@user02____cmd", 1, &json!({"from_uid": "user02"}))?;
     original.add_message("group01____cmd", 2, &json!({"header": {"no_persist": 0, "red_dot": 0, "sync_once": 1}}))?;
     original.add_message("团队 🎉 a/b?c%20", 2, &json!({"payload": STANDARD.encode([0, 255, 254]), "from_uid": ""}))?;
     original.add_message("user03@robot", 11, &json!({}))?;
-    let events = json!([{"event_key": "main", "status": "closed", "last_msg_event_seq": 2, "snapshot": {"kind": "text", "text": "hello"}}]);
+    let events = json!([{"event_key": "main", "status": "closed", "last_msg_event_seq": 2,
+        "snapshot": {"kind": "text", "text": "hello"}}]);
     let meta = json!({
-        "has_events": true, "completed": false, "event_version": 2, "last_msg_event_seq": 2, "event_count": 1, "events": events
+        "has_events": true, "completed": false, "event_version": 2, "last_msg_event_seq": 2, "event_count": 1,
+            "events": events
     });
     original.add_message("group01", 2, &json!({"setting": 2, "client_msg_no": "stream", "event_meta": meta}))?;
     original.add_message("group01", 2, &json!({}))?;
-    let conversation = json!({"uid": "user02", "type": 0, "channel_id": "user01@user02", "channel_type": 1, "readed_to_msg_seq": 12});
+    let conversation =
+        json!({"uid": "user02", "type": 0, "channel_id": "user01@user02", "channel_type": 1, "readed_to_msg_seq": 12});
     original.mutate(|data| {
         if let Some(rows) = data["conversations"].as_array_mut() {
             rows.push(conversation);
@@ -88,24 +106,35 @@ async fn start_original() -> anyhow::Result<FakeOriginal> {
 
 /// Creates a login with the user's token on the old server.
 fn original_login(data: &Value, uid: &str) -> anyhow::Result<Login> {
-    let device = data["devices"].as_array().and_then(|devices| devices.iter().find(|device| device["uid"] == uid)).context("a device")?;
+    let device = data["devices"]
+        .as_array()
+        .and_then(|devices| devices.iter().find(|device| device["uid"] == uid))
+        .context("a device")?;
     let device_flag = u8::try_from(device["device_flag"].as_u64().unwrap_or(0))?;
     Ok(Login { token: device["token"].as_str().unwrap_or_default().to_owned(), device_flag, ..Login::new(uid) })
 }
 
 #[tokio::test]
 async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&Options { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
+    let (original, node) =
+        (start_original().await?, Node::start(&Options { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
     let dry_run = run_import(&node, &[&original.url(), "--dry-run"]).await?;
-    assert!(dry_run.0.is_empty() && dry_run.1["end"]["text"].as_str().is_some_and(|text| text.contains("about")), "{}", dry_run.1);
+    assert!(
+        dry_run.0.is_empty() && dry_run.1["end"]["text"].as_str().is_some_and(|text| text.contains("about")),
+        "{}",
+        dry_run.1
+    );
 
     let (imported, state) = run_import(&node, &[&original.url()]).await?;
-    let source = |what: &str| state["rows"].as_array().and_then(|rows| rows.iter().find(|row| row["what"] == what)?["there"].as_u64());
+    let source = |what: &str| {
+        state["rows"].as_array().and_then(|rows| rows.iter().find(|row| row["what"] == what)?["there"].as_u64())
+    };
     assert_eq!(imported.get("messages").copied(), source("messages"), "{state}");
     assert!(state["left"].to_string().contains("wk.plugin.ai"), "{state}");
     let data = original.data();
     for log in data["logs"].as_array().context("logs")? {
-        let (id, channel_type) = (log["channel_id"].as_str().context("id")?, u8::try_from(log["channel_type"].as_u64().context("type")?)?);
+        let (id, channel_type) =
+            (log["channel_id"].as_str().context("id")?, u8::try_from(log["channel_type"].as_u64().context("type")?)?);
         let (user, channel) = if channel_type == 1 { id.split_once('@').context("a pair")? } else { ("user01", id) };
         if !id.ends_with("____cmd") || channel_type != 1 {
             assert_eq!(
@@ -135,7 +164,8 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
         let unread = api.post_ok("/conversation/sync", &json!({"uid": uid, "msg_count": 1})).await?;
         let expected = Api::new(original.url())?.post_ok("/conversation/sync", &json!({"uid": uid})).await?;
         for source in expected.as_array().filter(|rows| !rows.is_empty()).context("conversations")? {
-            let imported_row = unread.as_array().into_iter().flatten().find(|row| row["channel_id"] == source["channel_id"]);
+            let imported_row =
+                unread.as_array().into_iter().flatten().find(|row| row["channel_id"] == source["channel_id"]);
             assert_eq!(imported_row.map(|row| &row["unread"]), Some(&source["unread"]), "{unread}");
         }
     }
@@ -147,7 +177,8 @@ async fn import_preserves_messages_members_and_tokens() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn repeated_import_is_incremental() -> anyhow::Result<()> {
-    let (original, node) = (start_original().await?, Node::start(&Options { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
+    let (original, node) =
+        (start_original().await?, Node::start(&Options { extra_yaml: TOKEN_AUTH_CONFIG.to_owned() }).await?);
     run_import(&node, &[&original.url()]).await?;
     assert_eq!(run_import(&node, &[&original.url()]).await?.0, BTreeMap::new());
 
@@ -159,14 +190,19 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
     }
     original.mutate(|data| data["lists"]["group02/2/subscribers"] = json!(["user02"]));
     // Log the change in the slot that the old server sometimes omits from its answers.
-    original.add_log_entry(1, "CMDRemoveSubscribers", &json!({"channelId": "group02", "channelType": 2, "uids": ["user03"]}))?;
+    original.add_log_entry(
+        1,
+        "CMDRemoveSubscribers",
+        &json!({"channelId": "group02", "channelType": 2, "uids": ["user03"]}),
+    )?;
     let requests_before = original.request_count("");
     let (imported, state) = run_import(&node, &[&original.url()]).await?;
     assert_eq!(imported, BTreeMap::from([("messages".to_owned(), 5)]), "{state}");
     assert!(original.request_count("") < requests_before + 60, "only what is new is asked for");
     assert_eq!(assert_same_history(&original, &node, "user01", "group01", 2).await?, 47);
     assert_eq!(api.get("/cluster/channels/group02/2/subscribers").await?.1, r#"["user02"]"#);
-    Client::connect(node.tcp().await?, &Login { token: "newer".to_owned(), device_flag: 1, ..Login::new("user01") }).await?;
+    Client::connect(node.tcp().await?, &Login { token: "newer".to_owned(), device_flag: 1, ..Login::new("user01") })
+        .await?;
 
     // If an old server does not report changes, all data is compared.
     original.mutate(|data| data["silent"] = true.into());
@@ -174,7 +210,8 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
     assert_eq!(run_import(&node, &[&original.url()]).await?.0, BTreeMap::from([("messages".to_owned(), 1)]));
 
     // Both servers have new messages in the channel, so the import leaves it alone.
-    let body = json!({"from_uid": "user01", "channel_id": "group03", "channel_type": 2, "payload": STANDARD.encode("here")});
+    let body =
+        json!({"from_uid": "user01", "channel_id": "group03", "channel_type": 2, "payload": STANDARD.encode("here")});
     api.post_ok("/message/send", &body).await?;
     original.add_message("group03", 2, &json!({}))?;
     let (imported, state) = run_import(&node, &[&original.url()]).await?;
@@ -185,11 +222,14 @@ async fn repeated_import_is_incremental() -> anyhow::Result<()> {
 #[tokio::test]
 async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
     let (original, node) = (start_original().await?, Node::start(&Options::default()).await?);
-    let empty = json!({"channel_id": "no messages yet", "channel_type": 2, "created_at": 1_797_759_311_000_000_000_i64});
+    let empty =
+        json!({"channel_id": "no messages yet", "channel_type": 2, "created_at": 1_797_759_311_000_000_000_i64});
     original.mutate(|data| data["channels"].as_array_mut().into_iter().for_each(|rows| rows.push(empty.clone())));
     let api = node.api().await?;
-    let message_body =
-        |text: &str| json!({"from_uid": "user01", "channel_id": "group01", "channel_type": 2, "payload": STANDARD.encode(text)});
+    let message_body = |text: &str| {
+        json!({"from_uid": "user01", "channel_id": "group01", "channel_type": 2,
+        "payload": STANDARD.encode(text)})
+    };
     // The second import finds nothing new.
     let address = original.url();
     for extra_args in [&["--hold"][..], &[], &["--hold"]] {
@@ -201,7 +241,9 @@ async fn import_stop_releases_held_channels() -> anyhow::Result<()> {
             assert!(status == 400 && response.to_string().contains("wkctl import"), "{channel}: {response}");
         }
     }
-    let has_held_notice = async || Ok::<_, anyhow::Error>(node.wkctl_ok(&["status", "-o", "json"]).await?.contains("left channels closed"));
+    let has_held_notice = async || {
+        Ok::<_, anyhow::Error>(node.wkctl_ok(&["status", "-o", "json"]).await?.contains("left channels closed"))
+    };
     wk_testkit::wait_until("a notice", async || Ok(has_held_notice().await?.then_some(()))).await?;
     node.wkctl_ok(&["import", "--stop"]).await?;
     assert!(!has_held_notice().await?);
@@ -220,9 +262,12 @@ async fn import_resumes_after_process_kills() -> anyhow::Result<()> {
     original.fail_every(20);
     let address = original.url();
     let faults = async {
-        for (instance, path) in [("api@0", "conversations"), ("", "messagesync"), ("cluster@0", "messagesync"), ("api@0", "messagesync")] {
+        for (instance, path) in
+            [("api@0", "conversations"), ("", "messagesync"), ("cluster@0", "messagesync"), ("api@0", "messagesync")]
+        {
             let before = original.request_count(path);
-            wk_testkit::wait_until("requests", async || Ok((original.request_count(path) > before + 3).then_some(()))).await?;
+            wk_testkit::wait_until("requests", async || Ok((original.request_count(path) > before + 3).then_some(())))
+                .await?;
             if instance.is_empty() { original.crash_and_restart().await? } else { node.kill_and_wait(instance).await? }
         }
         original.fail_every(0);
@@ -246,7 +291,8 @@ async fn stopped_import_resumes_where_it_ended() -> anyhow::Result<()> {
     original.fail_every(10);
     let address = original.url();
     let stop = async {
-        wk_testkit::wait_until("messages", async || Ok((original.request_count("messagesync") > 5).then_some(()))).await?;
+        wk_testkit::wait_until("messages", async || Ok((original.request_count("messagesync") > 5).then_some(())))
+            .await?;
         node.wkctl_ok(&["import", "--stop"]).await
     };
     let args = ["import", &*address];
@@ -287,7 +333,8 @@ async fn invalid_import_source_gives_actionable_error() -> anyhow::Result<()> {
     let schemeless = format!("{}/", address.trim_start_matches("http://"));
     let state = run_import(&node, &[&schemeless, "--token", "secret", "--dry-run"]).await?.1;
     assert!(state["warnings"].to_string().contains("retention"), "{state}");
-    let over_retention = state["rows"].as_array().and_then(|rows| rows.iter().find(|row| row["what"].to_string().contains("retention")));
+    let over_retention =
+        state["rows"].as_array().and_then(|rows| rows.iter().find(|row| row["what"].to_string().contains("retention")));
     assert!(over_retention.is_some_and(|row| row["there"].as_u64() > Some(20)), "{state}");
     Ok(())
 }

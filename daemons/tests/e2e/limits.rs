@@ -21,7 +21,10 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
     let refused = reasons.iter().filter(|reason| **reason == Reason::RATE_LIMIT).count();
     // A burst of 20, and one for each second that this took.
     let allowed = 20..=21 + usize::try_from(started_at.elapsed().as_secs())?;
-    assert!(allowed.contains(&(reasons.len() - refused)) && reasons[..20].iter().all(|reason| reason.is_success()), "{reasons:?}");
+    assert!(
+        allowed.contains(&(reasons.len() - refused)) && reasons[..20].iter().all(|reason| reason.is_success()),
+        "{reasons:?}"
+    );
     let mut ben = Client::connect(tcp, &Login::new("ben")).await?;
     for n in 0..10 {
         let sent = ben.send("ann", 1, &format!("b{n}"), b"{}").await?;
@@ -35,14 +38,17 @@ async fn flooding_user_is_rate_limited_and_others_are_not() -> anyhow::Result<()
 async fn node_serves_with_minimum_files_max() -> anyhow::Result<()> {
     let daemons = ["CLUSTER", "GATEWAY", "API", "WORKER_USER", "WORKER_CHANNEL", "WORKER_PUSH", "PLUGIN_HOST"];
     let env_names = daemons.map(|daemon| format!("WK_SUPERVISOR_DAEMONS_{daemon}_FILESMAX"));
-    let node = Node::start_with_env(&Options::default(), &env_names.each_ref().map(|name| (name.as_str(), "64"))).await?;
+    let node =
+        Node::start_with_env(&Options::default(), &env_names.each_ref().map(|name| (name.as_str(), "64"))).await?;
     let limits = std::fs::read_to_string(format!("/proc/{}/limits", node.instance("gateway@0").await?.pid))?;
-    let soft_limit = limits.lines().find(|line| line.starts_with("Max open files")).and_then(|line| line.split_whitespace().nth(3));
+    let soft_limit =
+        limits.lines().find(|line| line.starts_with("Max open files")).and_then(|line| line.split_whitespace().nth(3));
     assert_eq!(soft_limit, Some("64"), "{limits}");
 
     node.api().await?.create_group("g", &["ann", "ben"]).await?;
     let tcp = node.tcp().await?;
-    let (mut ann, mut ben) = (Client::connect(tcp, &Login::new("ann")).await?, Client::connect(tcp, &Login::new("ben")).await?);
+    let (mut ann, mut ben) =
+        (Client::connect(tcp, &Login::new("ann")).await?, Client::connect(tcp, &Login::new("ben")).await?);
     for n in 0..20 {
         let sent = ann.send("g", 2, &format!("n{n}"), b"hi").await?;
         assert!(ann.wait_ack(sent).await?.reason.is_success(), "{}", node.log_tail());

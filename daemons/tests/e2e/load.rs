@@ -112,8 +112,8 @@ async fn run_sender(
     Ok(records)
 }
 
-/// Checks that every acknowledged message is in the log with its id and sequence, that sequences have no gaps, that there are no duplicates, and that
-/// each sender's order is kept.
+/// Checks that every acknowledged message is in the log with its id and sequence, that sequences have no gaps, that
+/// there are no duplicates, and that each sender's order is kept.
 pub(crate) async fn check_history(api: &Api, pairs: usize, acked: &[AckedMessage]) -> anyhow::Result<()> {
     use base64::Engine as _;
     for pair in 0..pairs {
@@ -124,8 +124,9 @@ pub(crate) async fn check_history(api: &Api, pairs: usize, acked: &[AckedMessage
         for (index, message) in history.iter().enumerate() {
             let seq = message["message_seq"].as_u64().unwrap_or(0);
             anyhow::ensure!(seq == index as u64 + 1, "{receiver_uid}: sequence {seq} at place {index}");
-            let text =
-                String::from_utf8(base64::engine::general_purpose::STANDARD.decode(message["payload"].as_str().unwrap_or_default())?)?;
+            let text = String::from_utf8(
+                base64::engine::general_purpose::STANDARD.decode(message["payload"].as_str().unwrap_or_default())?,
+            )?;
             let counter: u64 = text.rsplit('/').next().unwrap_or_default().parse()?;
             anyhow::ensure!(last.is_none_or(|l| l < counter), "{receiver_uid}: {counter} after {last:?}");
             last = Some(counter);

@@ -1,8 +1,9 @@
-//! Tests of whole nodes: the real programs, real sockets, `kill -9`. `scripts/test` and `cargo xtask e2e` build the programs and set
-//! `WK_BIN_DIR`.
+//! Tests of whole nodes: the real programs, real sockets, `kill -9`. `scripts/test` and `cargo xtask e2e` build the
+//! programs and set `WK_BIN_DIR`.
 //!
-//! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions that begin with
-//! `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), and the module `prometheus`.
+//! `scripts/test` finds the tests that need other programs by their names, and runs them as separate parts: functions
+//! that begin with `sdk_` and the module `doc_examples` (Python, Node.js, curl), the module `plugins` (Go), and the
+//! module `prometheus`.
 
 mod alerts;
 mod backup;

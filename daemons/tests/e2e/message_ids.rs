@@ -15,7 +15,12 @@ const MESSAGES_PER_SENDER: usize = 30;
 
 /// Number of different values that `JSON.parse` returns for the ids of these messages.
 fn distinct_f64_ids<'a>(messages: impl IntoIterator<Item = &'a Value>) -> usize {
-    messages.into_iter().filter_map(|message| message["message_id"].as_f64()).map(f64::to_bits).collect::<HashSet<_>>().len()
+    messages
+        .into_iter()
+        .filter_map(|message| message["message_id"].as_f64())
+        .map(f64::to_bits)
+        .collect::<HashSet<_>>()
+        .len()
 }
 
 #[tokio::test]
@@ -33,11 +38,16 @@ async fn message_ids_stay_distinct_as_f64() -> anyhow::Result<()> {
         responses.push(json!({"message_id": ann.wait_ack(seq).await?.message_id}));
         for response in responses.iter().rev().take(2) {
             let id_time_ms = time_ms(response["message_id"].as_i64().context("an id")?);
-            ensure!((before_ms..=unix_ms()).contains(&id_time_ms), "the id says {id_time_ms}, it was sent after {before_ms}");
+            ensure!(
+                (before_ms..=unix_ms()).contains(&id_time_ms),
+                "the id says {id_time_ms}, it was sent after {before_ms}"
+            );
         }
     }
-    let notified =
-        sink.wait_messages(|messages| messages.len() >= 2 * MESSAGES_PER_SENDER).await.map_err(|e| e.context(node.log_tail()))?;
+    let notified = sink
+        .wait_messages(|messages| messages.len() >= 2 * MESSAGES_PER_SENDER)
+        .await
+        .map_err(|e| e.context(node.log_tail()))?;
     let stored = api.history("ann", "g1", 2).await?;
     ensure!(
         (distinct_f64_ids(&responses), distinct_f64_ids(&notified), distinct_f64_ids(&stored))

@@ -1,4 +1,5 @@
-//! Phones store messages and request missing ones. If the sequences of a channel have a gap, they still find all messages, and miss no new one.
+//! Phones store messages and request missing ones. If the sequences of a channel have a gap, they still find all
+//! messages, and miss no new one.
 
 use anyhow::Context;
 use base64::Engine as _;
@@ -21,15 +22,16 @@ fn add_messages(original: &FakeOriginal, skipped: u64, count: u64) -> anyhow::Re
     (0..count).try_for_each(|_| original.add_message("g", 2, &json!({"timestamp": 1_797_759_400})).map(drop))
 }
 
-/// Starts a node with a group that was imported from an original server. The users have read its first 60 messages. Each pair in `segments` is a number of
-/// sequences to skip, and a number of messages to add after them.
+/// Starts a node with a group that was imported from an original server. The users have read its first 60 messages.
+/// Each pair in `segments` is a number of sequences to skip, and a number of messages to add after them.
 async fn start_imported_node(segments: &[(u64, u64)]) -> anyhow::Result<Node> {
     let (original, node) = (FakeOriginal::start("").await?, Node::start(&Options::default()).await?);
     segments.iter().try_for_each(|(skipped, count)| add_messages(&original, *skipped, *count))?;
     original.mutate(|data| {
         data["lists"]["g/2/subscribers"] = json!(["ann", "ian", "user01"]);
         let conversation =
-            |(_, uid): (MobileSdk, &str)| json!({"uid": uid, "type": 0, "channel_id": "g", "channel_type": 2, "readed_to_msg_seq": 60});
+            |(_, uid): (MobileSdk,
+                &str)| json!({"uid": uid, "type": 0, "channel_id": "g", "channel_type": 2, "readed_to_msg_seq": 60});
         data["conversations"].as_array_mut().into_iter().for_each(|rows| rows.extend(USERS.map(conversation)));
     });
     node.wkctl_ok(&["import", &original.url()]).await.with_context(|| node.log_tail())?;
@@ -38,20 +40,24 @@ async fn start_imported_node(segments: &[(u64, u64)]) -> anyhow::Result<Node> {
 
 async fn send(api: &Api, count: usize) -> anyhow::Result<()> {
     let payload = STANDARD.encode("new");
-    let body = json!({"header": {"red_dot": 1}, "from_uid": "user01", "channel_id": "g", "channel_type": 2, "payload": payload});
+    let body = json!({"header": {"red_dot": 1}, "from_uid": "user01", "channel_id": "g", "channel_type": 2,
+        "payload": payload});
     for _ in 0..count {
         api.post_ok("/message/send", &body).await?;
     }
     Ok(())
 }
 
-/// Opens the group and scrolls up to its first message. All messages are shown once and in order. Also checks the number of requests: one for each
-/// page, and at most `PAGE_REQUESTS_MAX` for each gap.
+/// Opens the group and scrolls up to its first message. All messages are shown once and in order. Also checks the
+/// number of requests: one for each page, and at most `PAGE_REQUESTS_MAX` for each gap.
 async fn assert_history(phone: &mut Phone, sdk: MobileSdk, expected_seqs: &[u64]) -> anyhow::Result<()> {
     let before = phone.request_count();
     assert_eq!(phone.scroll_history("g", 2).await?, expected_seqs, "{sdk:?}");
     // Two additional requests: one for the newest page, and one that finds no more messages.
-    let (pages, gaps) = (expected_seqs.len() / sdk.page_size() + 2, expected_seqs.windows(2).filter(|pair| pair[0] + 1 < pair[1]).count());
+    let (pages, gaps) = (
+        expected_seqs.len() / sdk.page_size() + 2,
+        expected_seqs.windows(2).filter(|pair| pair[0] + 1 < pair[1]).count(),
+    );
     let requests = phone.request_count() - before;
     assert!(requests <= pages + gaps * PAGE_REQUESTS_MAX, "{sdk:?}: {requests} for {pages} pages and {gaps} holes");
     Ok(())
@@ -61,7 +67,8 @@ async fn assert_history(phone: &mut Phone, sdk: MobileSdk, expected_seqs: &[u64]
 async fn new_phone_scrolls_across_gaps_to_first_message() -> anyhow::Result<()> {
     let node = start_imported_node(&[(0, 70), (10_000, 40), (1_000_000, 35)]).await?;
     let api = node.api().await?;
-    let deleted = json!({"login_uid": "ann", "channel_id": "g", "channel_type": 2, "message_seqs": [20, 30, 31, 1_010_140]});
+    let deleted =
+        json!({"login_uid": "ann", "channel_id": "g", "channel_type": 2, "message_seqs": [20, 30, 31, 1_010_140]});
     assert_eq!(api.post_ok("/messages/delete", &deleted).await?["deleted"], 4);
     let history = api.history("ann", "g", 2).await?;
     let expected_seqs: Vec<u64> = history.iter().filter_map(|message| message["message_seq"].as_u64()).collect();
@@ -94,7 +101,8 @@ async fn phone_ahead_of_server_misses_no_new_message() -> anyhow::Result<()> {
         assert_eq!(phone.unread("g", 2), 14, "{sdk:?}");
         phone.disconnect();
     }
-    // Send more messages than a phone fetches after a login. The phone then has a second gap, on the same page as the first gap.
+    // Send more messages than a phone fetches after a login. The phone then has a second gap, on the same page as the
+    // first gap.
     send(&api, 50).await?;
     for (sdk, phone) in &mut phones {
         phone.connect(&node).await?;

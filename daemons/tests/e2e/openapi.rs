@@ -1,4 +1,5 @@
-//! The OpenAPI document of a running node (`/docs/openapi.json`): every example request works, and client generators accept the document.
+//! The OpenAPI document of a running node (`/docs/openapi.json`): every example request works, and client generators
+//! accept the document.
 
 use std::path::{Path, PathBuf};
 
@@ -10,7 +11,8 @@ use wk_testkit::TEST_TIMEOUT;
 use wk_testkit::http::Api;
 use wk_testkit::node::{Node, Options};
 
-/// Expected HTTP status for the example request. Some examples need another node, a plugin, or a message that this node does not have.
+/// Expected HTTP status for the example request. Some examples need another node, a plugin, or a message that this node
+/// does not have.
 fn expected_status(method: &str, path: &str) -> u16 {
     let needs_other_node = ["/migrate", "/election", "/start", "/stop"].iter().any(|suffix| path.ends_with(suffix));
     if path == "/message/update" {
@@ -66,8 +68,8 @@ async fn every_openapi_example_request_works() -> anyhow::Result<()> {
     let node = Node::start(&Options { extra_yaml: "auth:\n  users: [\"admin:secret:*\"]".into() }).await?;
     let api = node.api().await?;
     api.create_group("group1", &["u1", "u2"]).await?;
-    let message =
-        json!({"from_uid": "u1", "channel_id": "group1", "channel_type": 2, "payload": "aGk=", "client_msg_no": "number1", "is_stream": 1});
+    let message = json!({"from_uid": "u1", "channel_id": "group1", "channel_type": 2, "payload": "aGk=",
+        "client_msg_no": "number1", "is_stream": 1});
     api.post_ok("/message/send", &message).await?;
 
     let (_, text) = api.get("/docs/openapi.json").await?;
@@ -107,8 +109,18 @@ const TSC_ARGS: [&str; 10] = [
     "send.mts",
 ];
 /// Arguments that generate the Python package `made`.
-const PYTHON_CODEGEN_ARGS: [&str; 10] =
-    ["-m", "openapi_python_client", "generate", "--path", "openapi.json", "--output-path", "made", "--meta", "none", "--fail-on-warning"];
+const PYTHON_CODEGEN_ARGS: [&str; 10] = [
+    "-m",
+    "openapi_python_client",
+    "generate",
+    "--path",
+    "openapi.json",
+    "--output-path",
+    "made",
+    "--meta",
+    "none",
+    "--fail-on-warning",
+];
 
 /// A folder with the document, in which clients are generated.
 struct CodegenDir {
@@ -118,8 +130,9 @@ struct CodegenDir {
 
 impl CodegenDir {
     fn new(document: &str) -> anyhow::Result<Self> {
-        let sdk_dir =
-            PathBuf::from(Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
+        let sdk_dir = PathBuf::from(
+            Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?,
+        );
         let (folder, scripts) = (tempfile::tempdir()?, Path::new(env!("CARGO_MANIFEST_DIR")).join("e2e/generated"));
         std::fs::write(folder.path().join("openapi.json"), document)?;
         for script in ["send.mts", "send.py"] {
@@ -134,7 +147,8 @@ impl CodegenDir {
         let path = format!("{}:/usr/bin:/bin", self.sdk_dir.join("venv/bin").display());
         let mut command = Command::new(self.sdk_dir.join(program));
         let run = command.args(args).current_dir(self.folder.path()).env("PATH", path).kill_on_drop(true).output();
-        let output = tokio::time::timeout(TEST_TIMEOUT, run).await.with_context(|| format!("{program} {args:?} hangs"))??;
+        let output =
+            tokio::time::timeout(TEST_TIMEOUT, run).await.with_context(|| format!("{program} {args:?} hangs"))??;
         let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
         anyhow::ensure!(output.status.success(), "{program} {args:?}: {}\n{stdout}{stderr}", output.status);
         Ok(stdout.into_owned())

@@ -1,5 +1,5 @@
-//! Tests the whole path of a message with unusual settings. With send windows of one item, a possible deadlock between processes would show. The
-//! other test runs all pools in one process.
+//! Tests the whole path of a message with unusual settings. With send windows of one item, a possible deadlock between
+//! processes would show. The other test runs all pools in one process.
 
 use serde_json::json;
 use wk_testkit::client::{Client, Login};
@@ -32,8 +32,8 @@ async fn assert_messages_flow(extra_yaml: &str) -> anyhow::Result<()> {
     }
     let load = Load::start(tcp, PAIRS);
     for n in 0..GROUP_MESSAGES {
-        let body =
-            json!({"from_uid": "backend", "channel_id": "crowd", "channel_type": 2, "payload": "aGk=", "client_msg_no": format!("n{n}")});
+        let body = json!({"from_uid": "backend", "channel_id": "crowd", "channel_type": 2, "payload": "aGk=",
+            "client_msg_no": format!("n{n}")});
         api.post_ok("/message/send", &body).await?;
     }
     for member in &mut members {

@@ -1,4 +1,5 @@
-//! Tests plugins with a node and its clients. The plugins are built with the unchanged plugin kit of the original server.
+//! Tests plugins with a node and its clients. The plugins are built with the unchanged plugin kit of the original
+//! server.
 
 use std::time::Duration;
 
@@ -27,24 +28,36 @@ async fn plugin_serves_routes_and_calls_host_api() -> anyhow::Result<()> {
         method: method.into(),
         path: path.into(),
         headers: vec![wk_proto::plugin::v1::Pair { name: "content-type".into(), value: "application/json".into() }],
-        query: query.iter().map(|(name, value)| wk_proto::plugin::v1::Pair { name: (*name).into(), value: (*value).into() }).collect(),
+        query: query
+            .iter()
+            .map(|(name, value)| wk_proto::plugin::v1::Pair { name: (*name).into(), value: (*value).into() })
+            .collect(),
         body: body.to_owned().into(),
     };
     let page = host.route(request("GET", "/", &[], "")).await?.into_inner();
     ensure!(page.status == 200 && page.body.starts_with(b"<h1>"), "{page:?}");
     let greeted = host.route(request("POST", "/greet", &[("word", "你好")], r#"{"name":"ann"}"#)).await?.into_inner();
     let response: Value = serde_json::from_slice(&greeted.body)?;
-    ensure!(greeted.status == 201 && response == json!({"text": "你好 ann", "type": "application/json"}), "{greeted:?}");
+    ensure!(
+        greeted.status == 201 && response == json!({"text": "你好 ann", "type": "application/json"}),
+        "{greeted:?}"
+    );
     ensure!(host.route(request("GET", "/nowhere", &[], "")).await?.into_inner().status == 404);
     ensure!(host.route(request("PUT", "/", &[], "")).await?.into_inner().status == 405);
 
     let queried = host.route(request("GET", "/ask", &[("channel_id", "g"), ("uid", "ann")], "")).await?.into_inner();
     let response: Value = serde_json::from_slice(&queried.body)?;
     let stored = &response["messages"][0];
-    ensure!(stored["messageId"] == response["sent"] && stored["from"] == "plugin" && stored["messageSeq"] == 1, "{response}");
+    ensure!(
+        stored["messageId"] == response["sent"] && stored["from"] == "plugin" && stored["messageSeq"] == 1,
+        "{response}"
+    );
     ensure!(response["conversations"][0]["channelId"] == "g", "{response}");
     ensure!(
-        response["owner"] == 1001 && response["node"] == 1001 && response["nodes"][0]["id"] == 1001 && response["slots"] == 1024,
+        response["owner"] == 1001
+            && response["node"] == 1001
+            && response["nodes"][0]["id"] == 1001
+            && response["slots"] == 1024,
         "{response}"
     );
     ensure!(response["page"] == "<h1>Pages of a plugin</h1>", "{response}");
@@ -53,7 +66,8 @@ async fn plugin_serves_routes_and_calls_host_api() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Group for probe messages, which show whether a plugin is active yet. A plugin becomes active shortly after its start.
+/// Group for probe messages, which show whether a plugin is active yet. A plugin becomes active shortly after its
+/// start.
 const PROBE_GROUP: &str = "trial";
 /// Output file of the plugin `archive`, in the folder of its node.
 const ARCHIVE_PATH: &str = "plugins/plugindata/wk.plugin.archive/archive";
@@ -64,7 +78,8 @@ async fn wait_archived(node: &Node, count: usize) -> anyhow::Result<Vec<String>>
     let read = async {
         loop {
             let text = std::fs::read_to_string(&file).unwrap_or_default();
-            let mut lines: Vec<String> = text.lines().filter(|line| !line.starts_with(PROBE_GROUP)).map(str::to_owned).collect();
+            let mut lines: Vec<String> =
+                text.lines().filter(|line| !line.starts_with(PROBE_GROUP)).map(str::to_owned).collect();
             lines.sort();
             lines.dedup();
             if lines.len() >= count {
@@ -101,18 +116,23 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
         ensure!(user.login(&addr, uid, "t", 1).await?["status"] == 1);
     }
     api.create_group(PROBE_GROUP, &["ann"]).await?;
-    wk_testkit::wait_until("the filter", async || Ok((ann.send(PROBE_GROUP, 2, "darn").await?["reason"] == 11).then_some(()))).await?;
+    wk_testkit::wait_until("the filter", async || {
+        Ok((ann.send(PROBE_GROUP, 2, "darn").await?["reason"] == 11).then_some(()))
+    })
+    .await?;
     ensure!(send_until_decided(&mut ann, "teh end").await? == 1);
     ben.wait_message("the end").await?;
     ensure!(send_until_decided(&mut ann, "darn").await? == 11);
     // A restarted worker accepts no message until it knows about the filter plugin.
     for _ in 0..2 {
-        let (killed, reason) = tokio::join!(node.kill_and_wait("worker.channel@0"), send_until_decided(&mut ann, "darn"));
+        let (killed, reason) =
+            tokio::join!(node.kill_and_wait("worker.channel@0"), send_until_decided(&mut ann, "darn"));
         killed?;
         let reason = reason?;
         ensure!(reason == 11, "{reason}");
     }
-    // Messages from before the restart are decided before this message. So none of them is still pending when the configuration changes.
+    // Messages from before the restart are decided before this message. So none of them is still pending when the
+    // configuration changes.
     ensure!(send_until_decided(&mut ann, "darn").await? == 11);
     // The configuration changes while the plugin runs.
     let config = json!({"forbidden": "end"}).to_string();
@@ -127,7 +147,8 @@ async fn filter_plugin_rewrites_and_refuses_messages() -> anyhow::Result<()> {
     plugin::wait_plugin(&node, filter.plugin_no(), |row| row.status() == Status::Offline).await?;
     ensure!(send_until_decided(&mut ann, "the end").await? == 1);
     let history = api.history("ben", "g", 2).await?;
-    let stored: Vec<_> = history.iter().map(|message| (message["message_seq"].as_u64(), message["payload"].as_str())).collect();
+    let stored: Vec<_> =
+        history.iter().map(|message| (message["message_seq"].as_u64(), message["payload"].as_str())).collect();
     ensure!(stored.len() == 3, "{stored:?}\n{}", node.log_tail());
     Ok(())
 }
@@ -156,9 +177,13 @@ async fn assistant_plugin_replies_and_streams() -> anyhow::Result<()> {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let streamed =
-        tokio::time::timeout(TEST_TIMEOUT, finished_stream).await.map_err(|_| anyhow::anyhow!("no stream:\n{}", node.log_tail()))??;
-    let stream = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, streamed["stream_data"].as_str().unwrap_or_default())?;
+    let streamed = tokio::time::timeout(TEST_TIMEOUT, finished_stream)
+        .await
+        .map_err(|_| anyhow::anyhow!("no stream:\n{}", node.log_tail()))??;
+    let stream = base64::Engine::decode(
+        &base64::engine::general_purpose::STANDARD,
+        streamed["stream_data"].as_str().unwrap_or_default(),
+    )?;
     ensure!(stream == b"one two three" && streamed["from_uid"] == "bot", "{streamed}");
     Ok(())
 }

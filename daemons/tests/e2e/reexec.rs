@@ -34,7 +34,10 @@ async fn roll_restart_and_reload_keep_clients_connected() -> anyhow::Result<()> 
             let log = std::fs::read_to_string(node.dir().join("logs/gateway@0.log"))?;
             ensure!(log.matches("clients stayed connected").count() == 5, "programs were not exchanged");
             idle_client.ping().await?;
-            ensure!(idle_client.next_event().await? == Event::Pong, "the idle client got another event before the PONG");
+            ensure!(
+                idle_client.next_event().await? == Event::Pong,
+                "the idle client got another event before the PONG"
+            );
             // A restarted worker learns of all connected clients.
             node.kill_and_wait("worker.push@0").await?;
             let mut sender = Client::connect(node.tcp().await?, &Login::new("friend")).await?;
@@ -67,14 +70,22 @@ async fn failed_reexec_falls_back_to_old_program() -> anyhow::Result<()> {
     let run = async {
         let rollback_text = "the old program keeps running";
         // For the last fault, another thread has to end the new program.
-        for (fault_spec, expected_text) in
-            [("trial:error", "was tried"), ("begin:error", rollback_text), ("unpack:panic", rollback_text), ("go-on:hang", rollback_text)]
-        {
+        for (fault_spec, expected_text) in [
+            ("trial:error", "was tried"),
+            ("begin:error", rollback_text),
+            ("unpack:panic", rollback_text),
+            ("go-on:hang", rollback_text),
+        ] {
             std::fs::write(&fault_file, fault_spec)?;
             load.wait_acks(100).await?;
             let output = node.wkctl(&["roll", "gateway"]).await?;
-            let printed = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
-            ensure!(output.status.code() == Some(8) && printed.contains(expected_text), "{fault_spec}: {} {printed}", output.status);
+            let printed =
+                String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+            ensure!(
+                output.status.code() == Some(8) && printed.contains(expected_text),
+                "{fault_spec}: {} {printed}",
+                output.status
+            );
             let name = std::fs::read_to_string(format!("/proc/{gateway_pid}/comm"))?;
             ensure!(name == "wk-gateway\n", "after {fault_spec} the process is called {name}");
         }
@@ -92,8 +103,8 @@ async fn failed_reexec_falls_back_to_old_program() -> anyhow::Result<()> {
     wk_testkit::wait_until("the end of a gateway that is not to outlive its supervisor", has_exited).await
 }
 
-/// A program writes its state in its own format and in that of the previous release. A fault switch sets the format of each new program. A difference
-/// of one is accepted, a larger one is refused.
+/// A program writes its state in its own format and in that of the previous release. A fault switch sets the format of
+/// each new program. A difference of one is accepted, a larger one is refused.
 #[tokio::test]
 async fn reexec_accepts_only_adjacent_handover_formats() -> anyhow::Result<()> {
     let fault_file = tempfile::NamedTempFile::new()?;
@@ -118,7 +129,8 @@ async fn reexec_accepts_only_adjacent_handover_formats() -> anyhow::Result<()> {
             std::fs::write(&fault_file, format!("format:{format_offset}"))?;
             load.wait_acks(100).await?;
             let output = node.wkctl(&["roll", "gateway"]).await?;
-            let printed = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
+            let printed =
+                String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
             let code = if refusal.is_some() { 8 } else { 0 };
             ensure!(
                 output.status.code() == Some(code) && printed.contains(refusal.unwrap_or_default()),

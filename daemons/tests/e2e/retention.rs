@@ -40,7 +40,8 @@ async fn send_messages(api: &Api, count: usize) -> anyhow::Result<()> {
         writers.spawn(async move {
             for n in (writer..count).step_by(WRITERS) {
                 let payload = STANDARD.encode(random_payload(n as u64));
-                let body = json!({"from_uid": "ann", "channel_id": format!("g{}", n % GROUPS), "channel_type": 2, "payload": payload});
+                let body = json!({"from_uid": "ann", "channel_id": format!("g{}", n % GROUPS), "channel_type": 2,
+                    "payload": payload});
                 api.post_ok("/message/send", &body).await?;
             }
             anyhow::Ok(())
@@ -69,7 +70,11 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
         // On a fast machine, everything is written before the limit is checked.
         let deadline = Instant::now() + wk_testkit::TEST_TIMEOUT;
         while freed_bytes.get() <= limit_mb * 500_000 {
-            anyhow::ensure!(Instant::now() < deadline, "the folder did not shrink while clients wrote\n{}", node.log_tail());
+            anyhow::ensure!(
+                Instant::now() < deadline,
+                "the folder did not shrink while clients wrote\n{}",
+                node.log_tail()
+            );
             send_messages(&api, GROUPS).await?;
         }
         anyhow::Ok(())
@@ -101,7 +106,8 @@ async fn write_with_retention(written_mb: usize, limit_mb: u64) -> anyhow::Resul
     Ok((peak_bytes, dir_size(&folder)))
 }
 
-/// Checks that every conversation shows its newest messages, and that its unread count equals the number of remaining messages.
+/// Checks that every conversation shows its newest messages, and that its unread count equals the number of remaining
+/// messages.
 async fn check_conversations(api: &Api) -> anyhow::Result<()> {
     let deadline = Instant::now() + wk_testkit::TEST_TIMEOUT;
     let seq = |message: &Value| message["message_seq"].as_u64().unwrap_or(0);
@@ -111,17 +117,24 @@ async fn check_conversations(api: &Api) -> anyhow::Result<()> {
         let (mut mismatches, mut empty_groups) = (Vec::new(), 0);
         for n in 0..GROUPS {
             let id = format!("g{n}");
-            let oldest =
-                json!({"login_uid": "ben", "channel_id": id, "channel_type": 2, "start_message_seq": 1, "limit": 1, "pull_mode": 1});
+            let oldest = json!({"login_uid": "ben", "channel_id": id, "channel_type": 2, "start_message_seq": 1,
+                "limit": 1, "pull_mode": 1});
             let oldest = api.post_ok("/channel/messagesync", &oldest).await?["messages"][0].clone();
-            let listed =
-                response.as_array().context("conversations")?.iter().find(|conversation| conversation["channel_id"] == id.as_str());
+            let listed = response
+                .as_array()
+                .context("conversations")?
+                .iter()
+                .find(|conversation| conversation["channel_id"] == id.as_str());
             let newest = listed.map_or(0, |listed| seq(&listed["recents"][0]));
             let unread = listed.map_or(0, |listed| listed["unread"].as_u64().unwrap_or(0));
-            // The limit removes the oldest messages of all groups, so a group whose writer has finished early may have none left.
+            // The limit removes the oldest messages of all groups, so a group whose writer has finished early may have
+            // none left.
             empty_groups += usize::from(oldest.is_null());
-            let is_consistent =
-                if oldest.is_null() { (newest, unread) == (0, 0) } else { newest > 0 && unread + seq(&oldest) == newest + 1 };
+            let is_consistent = if oldest.is_null() {
+                (newest, unread) == (0, 0)
+            } else {
+                newest > 0 && unread + seq(&oldest) == newest + 1
+            };
             if !is_consistent {
                 mismatches.push((id, seq(&oldest), newest, unread));
             }

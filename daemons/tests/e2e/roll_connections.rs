@@ -1,4 +1,5 @@
-//! Opens new connections while gateway and api are replaced again and again. The supervisor keeps the sockets, so no client is refused.
+//! Opens new connections while gateway and api are replaced again and again. The supervisor keeps the sockets, so no
+//! client is refused.
 //!
 //! `WK_ROLLS` and `WK_ROLL_RATE` (connections per second) make a manual run longer and harder.
 
@@ -21,8 +22,8 @@ use crate::cluster::MACHINE_LOCK;
 
 const DEFAULT_ROLLS: u32 = 4;
 const DEFAULT_RATE: u32 = 200;
-/// Largest number of connections that wait for an answer. At this limit the test opens no more, because failures on an overloaded machine would prove
-/// nothing.
+/// Largest number of connections that wait for an answer. At this limit the test opens no more, because failures on an
+/// overloaded machine would prove nothing.
 const IN_FLIGHT_MAX: usize = 16;
 
 /// Results of the connections to one port.
@@ -33,8 +34,8 @@ struct PortStats {
     failed: Vec<(Instant, String)>,
 }
 
-/// Pauses of the test itself that are longer than this are recorded. Connections that fail during them are ignored, because the gateway waits only
-/// half a second for the first bytes of a client.
+/// Pauses of the test itself that are longer than this are recorded. Connections that fail during them are ignored,
+/// because the gateway waits only half a second for the first bytes of a client.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
 
 type SharedStats = Arc<Mutex<PortStats>>;
@@ -47,7 +48,13 @@ async fn no_connection_is_refused_during_gateway_and_api_roll() -> anyhow::Resul
     let (tcp, http) = (node.tcp().await?, node.address("api").await?.parse()?);
     let (tcp_stats, http_stats) = (SharedStats::default(), SharedStats::default());
     let stop = Arc::new(Notify::new());
-    let load = tokio::spawn(open_connections(rate, Arc::clone(&stop), tcp, http, (Arc::clone(&tcp_stats), Arc::clone(&http_stats))));
+    let load = tokio::spawn(open_connections(
+        rate,
+        Arc::clone(&stop),
+        tcp,
+        http,
+        (Arc::clone(&tcp_stats), Arc::clone(&http_stats)),
+    ));
     for _ in 0..rolls {
         for daemon in ["gateway", "api"] {
             node.wkctl_ok(&["restart", daemon]).await?;
@@ -59,7 +66,9 @@ async fn no_connection_is_refused_during_gateway_and_api_roll() -> anyhow::Resul
     let stalls = load.await?;
     for (port, stats) in [("tcp", tcp_stats), ("api", http_stats)] {
         let mut stats = stats.lock();
-        stats.failed.retain(|(started_at, _)| !stalls.iter().any(|(from, to)| *from < *started_at + STALL_THRESHOLD && *started_at < *to));
+        stats.failed.retain(|(started_at, _)| {
+            !stalls.iter().any(|(from, to)| *from < *started_at + STALL_THRESHOLD && *started_at < *to)
+        });
         println!("{port}: {} served, slowest {:?}, {} failed", stats.served, stats.slowest, stats.failed.len());
         assert_eq!(stats.failed, Vec::new(), "{port}\n{}", node.log_tail());
         assert!(stats.served > rolls, "{port}: nobody came");
@@ -84,8 +93,8 @@ async fn wait_next_served(stats: &SharedStats) -> anyhow::Result<()> {
     tokio::time::timeout(TEST_TIMEOUT, served).await.context("nobody is served any more")
 }
 
-/// Connects to both ports in turn, with `rate` connections per second in total, each in its own task. Ends when all are answered. Returns the periods
-/// in which this test itself was paused.
+/// Connects to both ports in turn, with `rate` connections per second in total, each in its own task. Ends when all are
+/// answered. Returns the periods in which this test itself was paused.
 async fn open_connections(
     rate: u32,
     stop: Arc<Notify>,
@@ -118,7 +127,9 @@ async fn open_connections(
             let mut stats = stats.lock();
             match outcome {
                 Ok(()) => stats.served += 1,
-                Err(err) => stats.failed.push((started_at, format!("number {n} after {:?}: {err:#}", started_at.elapsed()))),
+                Err(err) => {
+                    stats.failed.push((started_at, format!("number {n} after {:?}: {err:#}", started_at.elapsed())))
+                }
             }
             stats.slowest = stats.slowest.max(started_at.elapsed());
         });

@@ -1,5 +1,6 @@
-//! `wkctl roll worker` under load: replaces every worker of every pool. No client is disconnected, and no message is lost, duplicated or out of
-//! order. The first worker that fails ends the command. Nothing is stopped for a program that cannot read the data.
+//! `wkctl roll worker` under load: replaces every worker of every pool. No client is disconnected, and no message is
+//! lost, duplicated or out of order. The first worker that fails ends the command. Nothing is stopped for a program
+//! that cannot read the data.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -23,12 +24,19 @@ fn two_workers_per_pool() -> Options {
 
 /// Returns the generation of each worker.
 fn worker_generations(snapshot: &Snapshot) -> BTreeMap<String, u64> {
-    snapshot.instances.iter().filter(|i| i.name.starts_with("worker.")).map(|i| (i.name.clone(), i.generation)).collect()
+    snapshot
+        .instances
+        .iter()
+        .filter(|i| i.name.starts_with("worker."))
+        .map(|i| (i.name.clone(), i.generation))
+        .collect()
 }
 
 /// Returns the number of ready slots in the pool with the fewest.
 fn min_ready_slots(snapshot: &Snapshot) -> usize {
-    let ready = |pool: &str| snapshot.instances.iter().filter(|i| i.name.starts_with(pool) && i.state() == State::Ready).count();
+    let ready = |pool: &str| {
+        snapshot.instances.iter().filter(|i| i.name.starts_with(pool) && i.state() == State::Ready).count()
+    };
     POOLS.map(ready).into_iter().min().unwrap_or(0)
 }
 
@@ -40,7 +48,8 @@ async fn track_min_ready<T>(node: &Node, work: impl Future<Output = anyhow::Resu
     loop {
         tokio::select! {
             result = &mut work => return Ok((result?, lowest)),
-            snapshot = snapshots.message() => lowest = lowest.min(min_ready_slots(&snapshot?.context("the supervisor ended")?)),
+            snapshot = snapshots.message() =>
+                lowest = lowest.min(min_ready_slots(&snapshot?.context("the supervisor ended")?)),
         }
     }
 }
@@ -58,7 +67,8 @@ async fn roll_replaces_every_worker_without_client_impact() -> anyhow::Result<()
             ensure!(text.contains("rolled 6"), "{text}");
             // The watcher may miss some states, so the real number can be lower.
             ensure!(lowest >= expected_min, "{lowest} slots were left during {args:?}\n{text}");
-            let expected: BTreeMap<String, u64> = before.into_iter().map(|(name, generation)| (name, generation + 1)).collect();
+            let expected: BTreeMap<String, u64> =
+                before.into_iter().map(|(name, generation)| (name, generation + 1)).collect();
             node.wait_status(&format!("rolled once: {expected:?}"), |s| worker_generations(s) == expected).await?;
             load.wait_acks(200).await.with_context(|| format!("after {args:?}"))?;
         }
@@ -95,7 +105,10 @@ async fn incompatible_downgrade_is_refused_before_any_stop() -> anyhow::Result<(
     for args in [&["roll"][..], &["roll", "--dry-run"], &["roll", "cluster"], &["restart", "cluster"], &["reexec"]] {
         let output = node.wkctl(args).await?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.code() == Some(64) && stderr.contains("it knows features up to 3, and the data use"), "{args:?}: {output:?}");
+        ensure!(
+            output.status.code() == Some(64) && stderr.contains("it knows features up to 3, and the data use"),
+            "{args:?}: {output:?}"
+        );
     }
     let instance_pids = |s: &Snapshot| s.instances.iter().map(|i| (i.name.clone(), i.pid)).collect::<Vec<_>>();
     ensure!(instance_pids(&before) == instance_pids(&node.status().await?), "{}", node.log_tail());
@@ -129,11 +142,16 @@ async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<(
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(output.status.code() == Some(8) && stderr.contains("worker.user@0 failed: exit 3"), "{output:?}");
         install(dir.path(), "wk-worker", |new| symlink(real_bin_dir.join("wk-worker"), new))?;
-        let others =
-            |s: &Snapshot| worker_generations(s).into_iter().filter(|(name, _)| name != "worker.user@0").collect::<BTreeMap<_, _>>();
+        let others = |s: &Snapshot| {
+            worker_generations(s).into_iter().filter(|(name, _)| name != "worker.user@0").collect::<BTreeMap<_, _>>()
+        };
         let expected: BTreeMap<String, u64> =
             before.iter().filter(|(name, _)| *name != "worker.user@0").map(|(n, g)| (n.clone(), *g)).collect();
-        ensure!(others(&node.status().await?) == expected, "the others stayed: {:?}", worker_generations(&node.status().await?));
+        ensure!(
+            others(&node.status().await?) == expected,
+            "the others stayed: {:?}",
+            worker_generations(&node.status().await?)
+        );
         // The error message contains the command that resumes the roll.
         let command = stderr.split("to go on: wkctl ").nth(1).context("no command to go on")?;
         let args: Vec<&str> = command.split_whitespace().chain(["--min-ready", "300ms"]).collect();

@@ -1,5 +1,5 @@
-//! `wkctl scale` under load: new processes take over some of the buckets, and messages keep flowing in order. Nothing is lost, and no client
-//! is disconnected.
+//! `wkctl scale` under load: new processes take over some of the buckets, and messages keep flowing in order. Nothing
+//! is lost, and no client is disconnected.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,7 +26,8 @@ const CHURN_USERS: usize = 8;
 /// Returns the slots that own buckets of a pool: now, and after the move in progress.
 pub(crate) fn bucket_owners(table: &wk_rpc::Table, pool: Daemon) -> [Vec<u16>; 2] {
     [0, 1].map(|stage| {
-        let slots: BTreeSet<u16> = table.owners(pool).filter_map(|owners| owners[stage]).map(ProcessAddr::slot).collect();
+        let slots: BTreeSet<u16> =
+            table.owners(pool).filter_map(|owners| owners[stage]).map(ProcessAddr::slot).collect();
         slots.into_iter().collect()
     })
 }
@@ -96,7 +97,8 @@ async fn users_log_in_during_bucket_move() -> anyhow::Result<()> {
                 let target = *logins.borrow() + 2 * CHURN_USERS;
                 let mut logins_rx = logins.subscribe();
                 tokio::select! {
-                    reached = timeout(TEST_TIMEOUT, logins_rx.wait_for(|logins| *logins >= target)) => drop(reached.context("nobody comes any more")??),
+                    reached = timeout(TEST_TIMEOUT, logins_rx.wait_for(|logins| *logins >= target)) =>
+                        drop(reached.context("nobody comes any more")??),
                     Some(ended) = churners.join_next() => ended??,
                 }
             }
@@ -110,8 +112,14 @@ async fn users_log_in_during_bucket_move() -> anyhow::Result<()> {
     run.await.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }
 
-/// Logs in, sends to a friend, gets the answer and the message on a second device, and disconnects. Repeats until it is stopped.
-async fn login_loop(tcp: SocketAddr, user: usize, stop: Arc<AtomicBool>, logins: Arc<watch::Sender<usize>>) -> anyhow::Result<()> {
+/// Logs in, sends to a friend, gets the answer and the message on a second device, and disconnects. Repeats until it is
+/// stopped.
+async fn login_loop(
+    tcp: SocketAddr,
+    user: usize,
+    stop: Arc<AtomicBool>,
+    logins: Arc<watch::Sender<usize>>,
+) -> anyhow::Result<()> {
     for count in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
@@ -130,7 +138,8 @@ async fn login_loop(tcp: SocketAddr, user: usize, stop: Arc<AtomicBool>, logins:
     Ok(())
 }
 
-/// Does the same as `systemctl start wk-worker-channel@1` and `systemctl stop`, without systemd. The cluster daemon hosts the node table.
+/// Does the same as `systemctl start wk-worker-channel@1` and `systemctl stop`, without systemd. The cluster daemon
+/// hosts the node table.
 #[tokio::test]
 async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
@@ -139,7 +148,8 @@ async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Resul
         load.wait_acks(200).await?;
         for pool in POOLS {
             for slots in [&[1][..], &[1, 2], &[3]] {
-                let names: Vec<InstanceName> = slots.iter().filter_map(|slot| format!("{pool}@{slot}").parse().ok()).collect();
+                let names: Vec<InstanceName> =
+                    slots.iter().filter_map(|slot| format!("{pool}@{slot}").parse().ok()).collect();
                 for name in &names {
                     node.spawn(*name)?;
                 }
@@ -163,8 +173,8 @@ async fn systemd_units_scale_under_load_without_client_impact() -> anyhow::Resul
     outcome.map_err(|e: anyhow::Error| e.context(node.log_tail()))
 }
 
-/// A worker that is killed while it takes over buckets continues after systemd has restarted it. If a worker is killed while it hands over its
-/// buckets, the remaining worker takes them.
+/// A worker that is killed while it takes over buckets continues after systemd has restarted it. If a worker is killed
+/// while it hands over its buckets, the remaining worker takes them.
 #[tokio::test]
 async fn unit_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
@@ -180,7 +190,8 @@ async fn unit_kill_during_bucket_move_loses_nothing() -> anyhow::Result<()> {
             load.wait_acks(200).await.with_context(|| format!("with {name}"))?;
             node.kill_and_restart(name).await?;
             load.wait_acks(200).await.with_context(|| format!("after the death of {name}"))?;
-            // The worker is killed while it leaves, and systemd does not restart it. Its open work goes to the next owner.
+            // The worker is killed while it leaves, and systemd does not restart it. Its open work goes to the next
+            // owner.
             node.signal(name, Signal::SIGTERM)?;
             let daemon = pool.parse()?;
             let is_leaving = |t: &wk_rpc::Table| (bucket_owners(t, daemon)[1] == [0]).then_some(());

@@ -7,7 +7,8 @@ use crate::load::{Load, check_history};
 
 const PAIRS: usize = 8;
 
-/// Clients can exchange messages while there is no supervisor, and after the next one has taken over. Both connections stay open.
+/// Clients can exchange messages while there is no supervisor, and after the next one has taken over. Both connections
+/// stay open.
 #[tokio::test]
 async fn clients_stay_connected_across_supervisor_restart() -> anyhow::Result<()> {
     let mut node = Node::start(&Options::default()).await?;
@@ -28,7 +29,9 @@ async fn clients_stay_connected_across_supervisor_restart() -> anyhow::Result<()
         assert_eq!(ann.next_message().await?.payload, text.as_bytes());
     }
     let after = node.status().await?;
-    let instance_pids = |s: &wk_proto::supervisor::v1::Snapshot| s.instances.iter().map(|i| (i.name.clone(), i.pid)).collect::<Vec<_>>();
+    let instance_pids = |s: &wk_proto::supervisor::v1::Snapshot| {
+        s.instances.iter().map(|i| (i.name.clone(), i.pid)).collect::<Vec<_>>()
+    };
     assert_eq!(instance_pids(&after), instance_pids(&before), "{}", node.log_tail());
     assert_eq!((after.epoch, after.addresses), (before.epoch, before.addresses));
     // New clients can log in, and the new supervisor restarts daemons as before.

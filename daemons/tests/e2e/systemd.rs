@@ -1,4 +1,5 @@
-//! Runs the units of `systemd/wukongim.target` without systemd: the test passes sockets, waits for READY and restarts daemons that have died.
+//! Runs the units of `systemd/wukongim.target` without systemd: the test passes sockets, waits for READY and restarts
+//! daemons that have died.
 
 use nix::sys::signal::Signal;
 use wk_rpc::RowState;
@@ -43,23 +44,31 @@ async fn users_chat_and_stop_leaves_no_process_or_socket() -> anyhow::Result<()>
     let leftover_files: Vec<_> =
         ["h", "s"].iter().flat_map(|d| std::fs::read_dir(node.runtime_dir().join(d)).into_iter().flatten()).collect();
     assert!(
-        leftover_files.is_empty() && !node.runtime_dir().join("node.sock").exists() && !node.runtime_dir().join("node.table").exists(),
+        leftover_files.is_empty()
+            && !node.runtime_dir().join("node.sock").exists()
+            && !node.runtime_dir().join("node.table").exists(),
         "{leftover_files:?}"
     );
     Ok(())
 }
 
-/// Each daemon is killed under load and restarted like systemd does. Clients stay connected, and no acknowledged message is lost.
+/// Each daemon is killed under load and restarted like systemd does. Clients stay connected, and no acknowledged
+/// message is lost.
 #[tokio::test]
 async fn acked_messages_survive_kill_of_each_daemon() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
     let load = Load::start(node.tcp()?, PAIRS);
     for name in ["worker.channel@0", "worker.user@0", "worker.push@0", "cluster@0", "plugin-host@0"] {
-        load.wait_acked(load.acked_count() + 50).await.map_err(|e| e.context(format!("before {name}\n{}", node.log_tail())))?;
+        load.wait_acked(load.acked_count() + 50)
+            .await
+            .map_err(|e| e.context(format!("before {name}\n{}", node.log_tail())))?;
         let before = node.wait_row_ready(instance_name(name)).await?;
         node.kill_and_restart(instance_name(name)).await?;
-        let after =
-            node.wait_row(instance_name(name), "back", |row| row.state == RowState::Ready && row.incarnation != before.incarnation).await?;
+        let after = node
+            .wait_row(instance_name(name), "back", |row| {
+                row.state == RowState::Ready && row.incarnation != before.incarnation
+            })
+            .await?;
         assert!(after.generation > before.generation, "{name}: {before:?} {after:?}");
     }
     load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
@@ -67,7 +76,8 @@ async fn acked_messages_survive_kill_of_each_daemon() -> anyhow::Result<()> {
     check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
 }
 
-/// An additional worker process takes over some buckets when it joins, and returns them when it leaves. Both happen under load.
+/// An additional worker process takes over some buckets when it joins, and returns them when it leaves. Both happen
+/// under load.
 #[tokio::test]
 async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
@@ -77,17 +87,20 @@ async fn extra_worker_takes_and_returns_buckets() -> anyhow::Result<()> {
     let first_epoch = node.wait_table("its epoch", |t| Some(t.epoch).filter(|e| *e > 0)).await?;
     node.spawn(extra_worker)?;
     node.wait_ready(extra_worker).await?;
-    let shared_epoch = node.wait_table("that two share", |t| (bucket_owners(t, pool)[0] == [0, 1]).then_some(t.epoch)).await?;
+    let shared_epoch =
+        node.wait_table("that two share", |t| (bucket_owners(t, pool)[0] == [0, 1]).then_some(t.epoch)).await?;
     assert!(shared_epoch > first_epoch);
     load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
     assert_eq!(node.signal_and_wait(extra_worker, Signal::SIGTERM).await?, Some(0), "{}", node.log_tail());
-    node.wait_table("that one is left", |t| (bucket_owners(t, pool)[0] == [0] && t.epoch > shared_epoch).then_some(())).await?;
+    node.wait_table("that one is left", |t| (bucket_owners(t, pool)[0] == [0] && t.epoch > shared_epoch).then_some(()))
+        .await?;
     load.wait_acked(load.acked_count() + 100).await.map_err(|e| e.context(node.log_tail()))?;
     let acked = load.finish().await?;
     check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
 }
 
-/// The command that `wk-quiesce.service` runs before a stop: all sent messages are answered, then connections close, and nothing is lost.
+/// The command that `wk-quiesce.service` runs before a stop: all sent messages are answered, then connections close,
+/// and nothing is lost.
 #[tokio::test]
 async fn quiesce_acks_pending_sends_and_closes_connections() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
@@ -108,7 +121,8 @@ async fn quiesce_acks_pending_sends_and_closes_connections() -> anyhow::Result<(
     check_history(&node.api()?, PAIRS, &acked).await.map_err(|e| e.context(node.log_tail()))
 }
 
-/// A worker that hangs (SIGSTOP) is detected by its peers, killed by the process that hosts the node table, and restarted by systemd.
+/// A worker that hangs (SIGSTOP) is detected by its peers, killed by the process that hosts the node table, and
+/// restarted by systemd.
 #[tokio::test]
 async fn hung_worker_is_detected_and_killed() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
@@ -130,7 +144,9 @@ async fn hung_worker_is_detected_and_killed() -> anyhow::Result<()> {
 async fn external_kill_is_reported_to_next_incarnation_only() -> anyhow::Result<()> {
     let mut node = SystemdNode::start("").await?;
     let name = instance_name("worker.user@0");
-    for (signal, code, has_marker) in [(Signal::SIGKILL, None, true), (Signal::SIGTERM, Some(0), false), (Signal::SIGABRT, None, false)] {
+    for (signal, code, has_marker) in
+        [(Signal::SIGKILL, None, true), (Signal::SIGTERM, Some(0), false), (Signal::SIGABRT, None, false)]
+    {
         assert_eq!(node.signal_and_wait(name, signal).await?, code, "{}", node.log_tail());
         assert_eq!(kill_marker(&node, name).exists(), has_marker, "{signal}");
         node.spawn(name)?;

@@ -1,4 +1,5 @@
-//! TLS on every port of a node: published clients over `wss://`, TCP and the API, while certificates and programs are replaced.
+//! TLS on every port of a node: published clients over `wss://`, TCP and the API, while certificates and programs are
+//! replaced.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -64,12 +65,15 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     replace_file(&chain, &new_pair.0)?;
     let output = node.wkctl_ok(&["reload"]).await?;
     assert!(
-        output.contains("the certificate is read again") && output.contains("is refused, the one before is used on: the key in"),
+        output.contains("the certificate is read again")
+            && output.contains("is refused, the one before is used on: the key in"),
         "{output}"
     );
     let status = node
         .wait_status("warned", |s| {
-            ["gateway@0", "api@0"].iter().all(|name| s.instances.iter().any(|i| i.name == *name && i.why.contains("key.pem")))
+            ["gateway@0", "api@0"]
+                .iter()
+                .all(|name| s.instances.iter().any(|i| i.name == *name && i.why.contains("key.pem")))
         })
         .await?;
     assert!(status.overall == "ready" && status.instances.iter().all(|i| i.state() == State::Ready), "{status:?}");
@@ -79,7 +83,10 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     node.wkctl_ok(&["reload"]).await?;
     node.wait_status("content", |s| s.instances.iter().all(|i| i.why.is_empty())).await?;
     Client::connect_tls(tls, &Login::new("eve"), &new_ca.pem()).await?;
-    assert!(Client::connect_tls(tls, &Login::new("fay"), &old_ca.pem()).await.is_err(), "new connections see the new certificate");
+    assert!(
+        Client::connect_tls(tls, &Login::new("fay"), &old_ca.pem()).await.is_err(),
+        "new connections see the new certificate"
+    );
     assert_eq!(Api::with_tls(&https, &new_ca.pem())?.get("/route").await?.0, 200);
 
     // Another program takes over the connections.
@@ -110,7 +117,8 @@ async fn reexec_under_tls_load_keeps_connections() -> anyhow::Result<()> {
     let node = Node::start(&Options { extra_yaml }).await?;
     let (tls, ca_pem) = (node.address("tls").await?.parse()?, authority.pem());
     let mut load = ChatLoad::start_tls(node.api().await?, tls, &ca_pem).await?;
-    // Meanwhile other clients connect and disconnect. Their handshakes are finished first, or start with the next program.
+    // Meanwhile other clients connect and disconnect. Their handshakes are finished first, or start with the next
+    // program.
     let (is_done, connect_count) = (AtomicBool::new(false), AtomicU32::new(0));
     let connect_loop = async |index: usize| -> anyhow::Result<()> {
         while !is_done.load(Ordering::Relaxed) {

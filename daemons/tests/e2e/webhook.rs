@@ -1,4 +1,5 @@
-//! Events for the backend: every stored message, offline receivers, and changes of presence, also when the backend is down or daemons crash.
+//! Events for the backend: every stored message, offline receivers, and changes of presence, also when the backend is
+//! down or daemons crash.
 
 use std::collections::BTreeMap;
 
@@ -43,8 +44,9 @@ async fn every_stored_message_reaches_the_webhook() -> anyhow::Result<()> {
 
 /// Returns the offline receivers by `client_msg_no`.
 fn offline_receivers(events: &[Value]) -> BTreeMap<String, Vec<String>> {
-    let uids =
-        |event: &Value| event["to_uids"].as_array().into_iter().flatten().filter_map(|uid| uid.as_str().map(str::to_owned)).collect();
+    let uids = |event: &Value| {
+        event["to_uids"].as_array().into_iter().flatten().filter_map(|uid| uid.as_str().map(str::to_owned)).collect()
+    };
     events.iter().map(|event| (event["client_msg_no"].as_str().unwrap_or_default().to_owned(), uids(event))).collect()
 }
 
@@ -83,9 +85,12 @@ async fn wait_all_notices(sink: &WebhookSink, user_count: u32) -> anyhow::Result
     .await?;
     sink.wait_events(ONLINE_EVENT, |events| {
         let presence = presence_changes(events);
-        // Events from the last moment before a worker's death may be repeated as a sequence. The last event always shows the current state.
+        // Events from the last moment before a worker's death may be repeated as a sequence. The last event always
+        // shows the current state.
         for_all_users(&|n| {
-            presence.get(&format!("u{n}")).is_some_and(|changes| changes.first() == Some(&true) && changes.last() == Some(&false))
+            presence
+                .get(&format!("u{n}"))
+                .is_some_and(|changes| changes.first() == Some(&true) && changes.last() == Some(&false))
         })
     })
     .await?;
@@ -128,8 +133,9 @@ async fn suspended_phone_gets_one_offline_notice_per_message() -> anyhow::Result
         users.push(Client::connect(node.tcp().await?, &Login { token: uid.into(), ..Login::new(uid) }).await?);
     }
     let [ann, phone] = users.as_mut_slice() else { anyhow::bail!("two users") };
-    let notified_nos =
-        |events: &[Value]| events.iter().filter_map(|event| event["client_msg_no"].as_str().map(str::to_owned)).collect::<Vec<_>>();
+    let notified_nos = |events: &[Value]| {
+        events.iter().filter_map(|event| event["client_msg_no"].as_str().map(str::to_owned)).collect::<Vec<_>>()
+    };
     for (client_msg_no, expected_nos) in [("read", &[][..]), ("first", &["first"]), ("second", &["first", "second"])] {
         let seq = ann.send("phone", 1, client_msg_no, b"hi").await?;
         anyhow::ensure!(ann.wait_ack(seq).await?.reason.is_success(), "{client_msg_no}");
@@ -143,22 +149,29 @@ async fn suspended_phone_gets_one_offline_notice_per_message() -> anyhow::Result
         assert_eq!(notified_nos(&events), expected_nos);
     }
     // The phone still gets the messages when it reads again.
-    assert_eq!([phone.next_message().await?.client_msg_no, phone.next_message().await?.client_msg_no], ["first", "second"]);
+    assert_eq!(
+        [phone.next_message().await?.client_msg_no, phone.next_message().await?.client_msg_no],
+        ["first", "second"]
+    );
     Ok(())
 }
 
-/// When gateway and user worker die at once, no process is left to report the end of a connection. The next user worker does it.
+/// When gateway and user worker die at once, no process is left to report the end of a connection. The next user worker
+/// does it.
 #[tokio::test]
 async fn users_go_offline_after_gateway_and_worker_crash() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     let mut node = Node::start(&Options { extra_yaml: format!("webhook:\n  httpAddr: \"{}\"", sink.url()) }).await?;
     let wait_presence = async |expected: &[(&str, &[bool])]| {
-        let is_expected =
-            |events: &[Value]| expected.iter().all(|(uid, changes)| presence_changes(events).get(*uid).is_some_and(|all| all == changes));
+        let is_expected = |events: &[Value]| {
+            expected.iter().all(|(uid, changes)| presence_changes(events).get(*uid).is_some_and(|all| all == changes))
+        };
         sink.wait_events(ONLINE_EVENT, is_expected).await
     };
-    let clients =
-        [Client::connect(node.tcp().await?, &Login::new("ann")).await?, Client::connect(node.tcp().await?, &Login::new("ben")).await?];
+    let clients = [
+        Client::connect(node.tcp().await?, &Login::new("ann")).await?,
+        Client::connect(node.tcp().await?, &Login::new("ben")).await?,
+    ];
     wait_presence(&[("ann", &[true]), ("ben", &[true])]).await?;
     let before = node.instance("gateway@0").await?.generation;
     for name in ["gateway@0", "worker.user@0"] {
@@ -168,11 +181,15 @@ async fn users_go_offline_after_gateway_and_worker_crash() -> anyhow::Result<()>
     node.wait_status("back", |s| s.instances.iter().any(|i| i.name == "gateway@0" && i.generation > before)).await?;
     node.wait_state("ready").await?;
     let reconnected = Client::connect(node.tcp().await?, &Login::new("ann")).await?;
-    wait_presence(&[("ann", &[true, false, true]), ("ben", &[true, false])]).await.map_err(|e| e.context(node.log_tail()))?;
+    wait_presence(&[("ann", &[true, false, true]), ("ben", &[true, false])])
+        .await
+        .map_err(|e| e.context(node.log_tail()))?;
     node.kill_all().await?;
     drop(reconnected);
     node.restart().await?;
-    wait_presence(&[("ann", &[true, false, true, false]), ("ben", &[true, false])]).await.map_err(|e| e.context(node.log_tail()))?;
+    wait_presence(&[("ann", &[true, false, true, false]), ("ben", &[true, false])])
+        .await
+        .map_err(|e| e.context(node.log_tail()))?;
     Ok(())
 }
 
@@ -194,7 +211,10 @@ async fn workers_buffer_notices_while_api_is_down() -> anyhow::Result<()> {
 async fn sdk_standard_webhooks_verifies_signatures() -> anyhow::Result<()> {
     let (old_secret, new_secret) = ("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", "whsec_Ls5CqbWhZjqFxvEGr4mMTmnHGrTJQXDh");
     let (plain, signed) = (WebhookSink::start().await?, WebhookSink::start().await?);
-    let endpoint = format!("name: shop\n      url: \"{}\"\n      secret: [{old_secret}, {new_secret}]\n      batch: true", signed.url());
+    let endpoint = format!(
+        "name: shop\n      url: \"{}\"\n      secret: [{old_secret}, {new_secret}]\n      batch: true",
+        signed.url()
+    );
     let extra_yaml = format!("webhook:\n  httpAddr: \"{}\"\n  endpoints:\n    - {endpoint}", plain.url());
     let node = Node::start(&Options { extra_yaml }).await?;
     connect_and_send(&node, 0..5).await?;
@@ -202,8 +222,9 @@ async fn sdk_standard_webhooks_verifies_signatures() -> anyhow::Result<()> {
         wait_all_notices(sink, 5).await.map_err(|e| e.context(node.log_tail()))?;
         sink.wait_messages(|messages| messages.len() >= 5).await?;
     }
-    let signed_count =
-        |sink: &WebhookSink| sink.requests().iter().filter(|request| request.headers.contains_key("webhook-signature")).count();
+    let signed_count = |sink: &WebhookSink| {
+        sink.requests().iter().filter(|request| request.headers.contains_key("webhook-signature")).count()
+    };
     anyhow::ensure!(signed_count(&plain) == 0, "requests to httpAddr stay unsigned");
     for request in signed.requests() {
         for secret in [old_secret, new_secret] {
@@ -230,7 +251,11 @@ async fn system_accounts_come_from_datasource() -> anyhow::Result<()> {
         anyhow::ensure!(tokio::time::Instant::now() < deadline, "system accounts are {accounts}\n{}", node.log_tail());
     }
     // System accounts can write to any user, as soon as the workers have the new list.
-    api.post_ok("/channel/blacklist_add", &serde_json::json!({"channel_id": "ann", "channel_type": 1, "uids": ["robot"]})).await?;
+    api.post_ok(
+        "/channel/blacklist_add",
+        &serde_json::json!({"channel_id": "ann", "channel_type": 1, "uids": ["robot"]}),
+    )
+    .await?;
     let mut robot = Client::connect(node.tcp().await?, &Login::new("robot")).await?;
     for attempt in 0.. {
         poll.tick().await;

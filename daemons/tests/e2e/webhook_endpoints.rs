@@ -1,5 +1,5 @@
-//! Tests webhooks with several backends. One of them refuses requests, drops connections, sends invalid answers, and answers late. It misses no
-//! message and does not delay the others. Operators see its state and can act on it.
+//! Tests webhooks with several backends. One of them refuses requests, drops connections, sends invalid answers, and
+//! answers late. It misses no message and does not delay the others. Operators see its state and can act on it.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ impl Fixture {
     async fn start() -> anyhow::Result<Self> {
         let (healthy, faulty) = (WebhookSink::start().await?, WebhookSink::start().await?);
         let extra_yaml = format!(
-            "webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms\n  endpoints:\n    - name: crm\n      url: \"{}\"\n      events: [msg.notify]",
+            "webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 50ms\n  endpoints:\n    - name: crm\n      \
+             url: \"{}\"\n      events: [msg.notify]",
             healthy.url(),
             faulty.url()
         );
@@ -69,9 +70,12 @@ fn seqs(messages: &[Value]) -> Vec<u64> {
 async fn faulty_endpoint_loses_nothing_and_blocks_no_other() -> anyhow::Result<()> {
     let mut fixture = Fixture::start().await?;
     let run = async {
-        for fault in
-            [ResponseFault::None, ResponseFault::Truncated, ResponseFault::Garbage, ResponseFault::Delayed(Duration::from_millis(300))]
-        {
+        for fault in [
+            ResponseFault::None,
+            ResponseFault::Truncated,
+            ResponseFault::Garbage,
+            ResponseFault::Delayed(Duration::from_millis(300)),
+        ] {
             fixture.faulty.set_fault(fault);
             for n in 0..3 {
                 fixture.send(&format!("{fault:?}{n}")).await?;
@@ -106,10 +110,14 @@ async fn refused_message_is_dead_letter_until_retried() -> anyhow::Result<()> {
         }
         anyhow::ensure!(fixture.wait_faulty_received(7).await? == [1, 3, 4, 5, 6, 7]);
         // The message is a dead letter and the others were accepted, so the state is ok.
-        fixture.wait_crm_state(|crm| crm["dead"] == 1 && crm["state"] == "ok" && crm["waiting"] == 0 && crm["error"] == "").await?;
-        let dead_letter: Value = serde_json::from_str(fixture.node.wkctl_ok(&["webhook", "dead", "crm", "-o", "json"]).await?.trim())?;
+        fixture
+            .wait_crm_state(|crm| crm["dead"] == 1 && crm["state"] == "ok" && crm["waiting"] == 0 && crm["error"] == "")
+            .await?;
+        let dead_letter: Value =
+            serde_json::from_str(fixture.node.wkctl_ok(&["webhook", "dead", "crm", "-o", "json"]).await?.trim())?;
         anyhow::ensure!(
-            dead_letter["message"]["message_seq"] == 2 && dead_letter["reason"].as_str().is_some_and(|r| r.contains("400")),
+            dead_letter["message"]["message_seq"] == 2
+                && dead_letter["reason"].as_str().is_some_and(|r| r.contains("400")),
             "{dead_letter}"
         );
         let retry = fixture.node.wkctl(&["webhook", "retry-dead", "crm"]).await?;
@@ -137,7 +145,8 @@ async fn operator_skips_backlog_and_replays_it() -> anyhow::Result<()> {
         anyhow::ensure!(fixture.wait_faulty_received(4).await? == [4]);
         fixture.node.wkctl_ok(&["webhook", "replay", "crm", "--from", "1h"]).await?;
         fixture.faulty.wait_messages(|messages| seqs(messages) == [4, 1, 2, 3, 4]).await?;
-        let replayed_count = fixture.faulty.requests().iter().filter(|request| request.headers.contains_key("webhook-replay")).count();
+        let replayed_count =
+            fixture.faulty.requests().iter().filter(|request| request.headers.contains_key("webhook-replay")).count();
         anyhow::ensure!(replayed_count > 0 && replayed_count < fixture.faulty.requests().len(), "{replayed_count}");
         let unknown = fixture.node.wkctl(&["webhook", "skip", "cmr"]).await?;
         anyhow::ensure!(

@@ -134,7 +134,8 @@ impl Findings {
     }
 }
 
-/// Reason with which a channel worker answers if it does not know the outcome (timeout, storage). The log shows whether the message was stored.
+/// Reason with which a channel worker answers if it does not know the outcome (timeout, storage). The log shows whether
+/// the message was stored.
 const SYSTEM_ERROR: u8 = 15;
 
 /// Checks all guarantees.
@@ -214,9 +215,18 @@ fn check_responses(records: &RunRecords<'_>, stored: &StoredIndex, findings: &mu
             }
             findings.counts.acked += 1;
             match stored.get(&key) {
-                None => findings.violations.push(Violation::Lost { key, channel: sent.channel, id: response.id, seq: response.seq }),
+                None => findings.violations.push(Violation::Lost {
+                    key,
+                    channel: sent.channel,
+                    id: response.id,
+                    seq: response.seq,
+                }),
                 Some(&(_, id, seq)) if id != response.id || (response.seq != 0 && seq != response.seq) => {
-                    findings.violations.push(Violation::AckMismatch { key, acked: (response.id, response.seq), logged: (id, seq) });
+                    findings.violations.push(Violation::AckMismatch {
+                        key,
+                        acked: (response.id, response.seq),
+                        logged: (id, seq),
+                    });
                 }
                 Some(_) => {}
             }
@@ -238,8 +248,8 @@ fn check_deliveries(records: &RunRecords<'_>, stored: &StoredIndex, findings: &m
         let mut last_seqs: HashMap<usize, u64> = HashMap::new();
         for delivery in &source.deliveries {
             let location = delivery.key.and_then(|k| stored.get(&k).map(|s| (k, *s)));
-            let Some((key, (channel, _, seq))) =
-                location.filter(|(_, (c, id, seq))| delivery.channel == Some(*c) && delivery.id == *id && delivery.seq == *seq)
+            let Some((key, (channel, _, seq))) = location
+                .filter(|(_, (c, id, seq))| delivery.channel == Some(*c) && delivery.id == *id && delivery.seq == *seq)
             else {
                 findings.violations.push(Violation::DeliveryMismatch { conn, id: delivery.id, seq: delivery.seq });
                 continue;
@@ -268,7 +278,11 @@ fn check_deliveries(records: &RunRecords<'_>, stored: &StoredIndex, findings: &m
         for conn in records.plan.receivers(channel, usize::from(key.source)) {
             let was_disconnected = || {
                 !records.plan.catches_up
-                    && records.sources.get(conn).zip(find_sent(records, key)).is_some_and(|(source, sent)| source.was_disconnected(sent))
+                    && records
+                        .sources
+                        .get(conn)
+                        .zip(find_sent(records, key))
+                        .is_some_and(|(source, sent)| source.was_disconnected(sent))
             };
             if !delivered_by_conn.get(conn).is_some_and(|s| s.contains(&key)) && !was_disconnected() {
                 let acked = is_acked(records, key);

@@ -1,4 +1,5 @@
-//! Users log in, are kicked and use a second device while the processes that track them die. Afterwards their presence must be correct.
+//! Users log in, are kicked and use a second device while the processes that track them die. Afterwards their presence
+//! must be correct.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +20,8 @@ use crate::report::print_report;
 
 /// Number of users that log in again and again. Half of them stay connected with a web client.
 const USERS: usize = 16;
-/// Longest time from the new login to the end of the old connection: 2 s for the kick, and the restart of a process that has died.
+/// Longest time from the new login to the end of the old connection: 2 s for the kick, and the restart of a process
+/// that has died.
 const KICK_TIMEOUT: Duration = Duration::from_secs(12);
 const APP: u8 = 0;
 const WEB: u8 = 1;
@@ -46,7 +48,8 @@ async fn run_churn(node: &Node, seed: u64, rounds: usize) -> anyhow::Result<()> 
     let (api, tcp) = (node.api().await?, node.tcp().await?);
     for n in 0..USERS {
         for (device_flag, level) in [(APP, MASTER), (WEB, 0)] {
-            let body = json!({"uid": format!("c{n}"), "token": "secret", "device_flag": device_flag, "device_level": level});
+            let body =
+                json!({"uid": format!("c{n}"), "token": "secret", "device_flag": device_flag, "device_level": level});
             api.post_ok("/user/token", &body).await?;
         }
     }
@@ -63,7 +66,9 @@ async fn run_churn(node: &Node, seed: u64, rounds: usize) -> anyhow::Result<()> 
         let generation = node.instance(victim).await?.generation;
         node.signal(victim, Signal::SIGKILL).await?;
         let is_replaced = |s: &wk_proto::supervisor::v1::Snapshot| {
-            s.instances.iter().any(|i| i.name == victim && i.generation > generation && i.state() == wk_proto::node::v1::State::Ready)
+            s.instances
+                .iter()
+                .any(|i| i.name == victim && i.generation > generation && i.state() == wk_proto::node::v1::State::Ready)
         };
         node.wait_status("back", is_replaced).await?;
         // Resets the count of crashes, so that restarts have no backoff in later rounds.
@@ -88,7 +93,8 @@ fn login(n: usize, device_flag: u8, device: &str) -> Login {
 /// Logs in with one app after another. Each login must end the previous one, and the web login must stay.
 async fn login_loop(tcp: SocketAddr, n: usize, stop: watch::Receiver<bool>) -> anyhow::Result<UserOutcome> {
     let uid = format!("c{n}");
-    let mut app = Client::connect(tcp, &login(n, APP, "app0")).await.with_context(|| format!("first login of {uid}"))?;
+    let mut app =
+        Client::connect(tcp, &login(n, APP, "app0")).await.with_context(|| format!("first login of {uid}"))?;
     let mut web = None;
     let mut kicks = 0;
     let mut kick_checks = JoinSet::new();
@@ -99,7 +105,9 @@ async fn login_loop(tcp: SocketAddr, n: usize, stop: watch::Receiver<bool>) -> a
         }
         web = Some(Client::connect(tcp, &login(n, WEB, "web")).await.with_context(|| format!("web login of {uid}"))?);
         kicks += 1;
-        let next = Client::connect(tcp, &login(n, APP, &format!("app{kicks}"))).await.with_context(|| format!("login {kicks} of {uid}"))?;
+        let next = Client::connect(tcp, &login(n, APP, &format!("app{kicks}")))
+            .await
+            .with_context(|| format!("login {kicks} of {uid}"))?;
         let old = std::mem::replace(&mut app, next);
         kick_checks.spawn(expect_kick(uid.clone(), kicks, old));
         // Limits the open connections of a user.
@@ -127,7 +135,8 @@ async fn expect_kick(uid: String, login_count: usize, mut old: Client) -> anyhow
                 return Ok(());
             }
             None => anyhow::bail!(
-                "{uid}: {KICK_TIMEOUT:?} after login {login_count} the old connection is still open (DISCONNECT: {got_disconnect})"
+                "{uid}: {KICK_TIMEOUT:?} after login {login_count} the old connection is still open (DISCONNECT: \
+                 {got_disconnect})"
             ),
             Some(other) => anyhow::bail!("{uid}: {other:?} on a connection that is being kicked"),
         }
@@ -151,8 +160,9 @@ async fn check_presence(api: &Api, outcomes: &[UserOutcome]) -> anyhow::Result<(
         let response = api.post_ok("/user/onlinestatus", &json!(uids)).await?;
         let mut actual: BTreeMap<(String, u64), u64> = BTreeMap::new();
         for row in response.as_array().context("onlinestatus answers an array")? {
-            *actual.entry((row["uid"].as_str().unwrap_or_default().to_owned(), row["device_flag"].as_u64().unwrap_or(99))).or_default() +=
-                1;
+            *actual
+                .entry((row["uid"].as_str().unwrap_or_default().to_owned(), row["device_flag"].as_u64().unwrap_or(99)))
+                .or_default() += 1;
         }
         if actual == expected {
             return Ok(());
@@ -168,8 +178,8 @@ async fn check_presence(api: &Api, outcomes: &[UserOutcome]) -> anyhow::Result<(
 /// Checks that a message to each user reaches each connection once.
 async fn check_deliveries(api: &Api, outcomes: Vec<UserOutcome>) -> anyhow::Result<()> {
     for mut user in outcomes {
-        let body =
-            json!({"from_uid": "backend", "channel_id": user.uid, "channel_type": 1, "payload": "aGVsbG8=", "header": {"red_dot": 1}});
+        let body = json!({"from_uid": "backend", "channel_id": user.uid, "channel_type": 1, "payload": "aGVsbG8=",
+            "header": {"red_dot": 1}});
         api.post_ok("/message/send", &body).await?;
         for (device, client) in [("app", Some(&mut user.app)), ("web", user.web.as_mut())] {
             let Some(client) = client else { continue };

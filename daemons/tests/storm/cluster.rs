@@ -1,5 +1,6 @@
-//! Runs three whole nodes while one of them dies, hangs or loses its network. Clients and backends behave like apps: they ask any known node for an
-//! address, repeat messages that were not acknowledged, and read missed ones. Clients of the other nodes stay connected.
+//! Runs three whole nodes while one of them dies, hangs or loses its network. Clients and backends behave like apps:
+//! they ask any known node for an address, repeat messages that were not acknowledged, and read missed ones. Clients of
+//! the other nodes stay connected.
 
 mod compose_setup;
 mod faults;
@@ -49,11 +50,13 @@ const FAULTS: [Fault; 22] = [
     Fault::PowerCutAll,
     Fault::Scale,
 ];
-/// Faults for the run with the settings of the original server. Kills are enough here, because tests with a single node cover the rest.
+/// Faults for the run with the settings of the original server. Kills are enough here, because tests with a single node
+/// cover the rest.
 const NODE_KILLS: [Fault; NODES] = [Fault::KillNode(0), Fault::KillNode(1), Fault::KillNode(2)];
 /// Longest time without an acknowledgement, unless `WK_STORM_LIMIT_MS` is set. Unit: ms.
 const ACK_GAP_MS_MAX: u64 = 5_000;
-/// The limit for the development profile. Three such nodes can use two cores completely, so it only checks that the failover happens.
+/// The limit for the development profile. Three such nodes can use two cores completely, so it only checks that the
+/// failover happens.
 const ACK_GAP_DEV_MS_MAX: u64 = 30_000;
 /// Every source must get an acknowledgement within this time after a fault.
 const ACK_TIMEOUT: Duration = Duration::from_secs(90);
@@ -84,8 +87,13 @@ async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Faul
     let fault_filter = Env::from_process().get("WK_STORM_FAULT").unwrap_or_default().to_owned();
     let faults = faults.iter().copied().filter(|fault| fault.name().contains(&fault_filter)).collect::<Vec<_>>();
     let faults: Vec<Fault> = faults.into_iter().cycle().take(run.rounds).collect();
-    let mut cluster =
-        TestCluster::start(network, config_style, faults.iter().any(|fault| fault.needs_disks()), &webhook_config(&sink)).await?;
+    let mut cluster = TestCluster::start(
+        network,
+        config_style,
+        faults.iter().any(|fault| fault.needs_disks()),
+        &webhook_config(&sink),
+    )
+    .await?;
     let load = Load::spawn(&recorder, cluster.backend_api()?, &cluster.resolver()?, run.seed).await;
     let mut load = load.map_err(|err| err.context(cluster.log_tail()))?;
     let gap_max = Duration::from_millis(crate::env_u64(
@@ -109,11 +117,17 @@ async fn run_faults(run: &ScenarioRun, config_style: ConfigStyle, faults: &[Faul
     let verdict = check_results(&cluster, &recorder, &mut load, &recoveries).await;
     let problems: Vec<String> = failure.into_iter().chain(verdict.err()).map(|err| format!("{err:#}")).collect();
     let problems = problems.join("\n");
-    ensure!(problems.is_empty(), "{problems}\nrepeat with: {}\nthe nodes' story:{}\n{problems}", run.repro_command(), cluster.log_tail());
+    ensure!(
+        problems.is_empty(),
+        "{problems}\nrepeat with: {}\nthe nodes' story:{}\n{problems}",
+        run.repro_command(),
+        cluster.log_tail()
+    );
     Ok(())
 }
 
-/// Runs a fault, and checks that the pause of the server is within `gap_max`. If it is longer, but the machine itself has stalled, repeats the fault.
+/// Runs a fault, and checks that the pause of the server is within `gap_max`. If it is longer, but the machine itself
+/// has stalled, repeats the fault.
 async fn run_round_with_retry(
     cluster: &mut TestCluster,
     recorder: &Recorder,
@@ -126,11 +140,17 @@ async fn run_round_with_retry(
         let recovery = run_round(cluster, recorder, fault).await?;
         let stall = stalls.longest_stall();
         let gap = Duration::from_secs_f64(fault_impact(&recovery, &recorder.records().0).ack_gap_ms / 1000.0);
-        print_report(&format!("{}: no acknowledgement for {gap:.1?}; the machine stood still for {stall:.0?}", fault.name()));
+        print_report(&format!(
+            "{}: no acknowledgement for {gap:.1?}; the machine stood still for {stall:.0?}",
+            fault.name()
+        ));
         if gap <= gap_max || !fault.keeps_quorum() {
             return Ok(recovery);
         }
-        ensure!(stall > STALL_MAX && attempt < ATTEMPTS_MAX, "no acknowledgement for {gap:.1?}, at most {gap_max:?} is allowed");
+        ensure!(
+            stall > STALL_MAX && attempt < ATTEMPTS_MAX,
+            "no acknowledgement for {gap:.1?}, at most {gap_max:?} is allowed"
+        );
     }
     unreachable!("the loop ends by itself")
 }
@@ -176,14 +196,20 @@ async fn run_round(cluster: &mut TestCluster, recorder: &Recorder, fault: Fault)
     let reconnected: Vec<usize> = reconnected.map(|((node, _), _)| *node).collect();
     ensure!(
         reconnected.is_empty() || cluster.has_shared_proxy(),
-        "clients of nodes {reconnected:?} were disconnected, although the fault did not affect these nodes; node {} served",
+        "clients of nodes {reconnected:?} were disconnected, although the fault did not affect these nodes; node {} \
+         served",
         node_id(serving)
     );
     Ok(Recovery { fault: fault.name(), injected_us, ready_us, recovered_us })
 }
 
 /// Checks that the data of clients, backends and nodes agree.
-async fn check_results(cluster: &TestCluster, recorder: &Recorder, load: &mut Load, recoveries: &[Recovery]) -> anyhow::Result<()> {
+async fn check_results(
+    cluster: &TestCluster,
+    recorder: &Recorder,
+    load: &mut Load,
+    recoveries: &[Recovery],
+) -> anyhow::Result<()> {
     let mut findings = load.drain_and_check(IDLE_TIMEOUT).await?;
     let rebuild = async {
         let serving = cluster.wait_in_sync().await?;
@@ -192,10 +218,16 @@ async fn check_results(cluster: &TestCluster, recorder: &Recorder, load: &mut Lo
     if let Err(err) = load.finish_workloads(rebuild).await {
         findings.violations.push(Violation::ConversationMismatch { reason: format!("{err:#}") });
     }
-    print_report(&format!("storm nodes: {:?}\n{}", findings.counts, report::impact_table(recoveries, &recorder.records().0)));
+    print_report(&format!(
+        "storm nodes: {:?}\n{}",
+        findings.counts,
+        report::impact_table(recoveries, &recorder.records().0)
+    ));
     let comparison = cluster.wait_replicas_equal(&recorder.plan).await;
     print_report(
-        &comparison.as_ref().map_or_else(|err| format!("{err:#}"), |messages| format!("{messages} messages are the same on all nodes")),
+        &comparison
+            .as_ref()
+            .map_or_else(|err| format!("{err:#}"), |messages| format!("{messages} messages are the same on all nodes")),
     );
     let violations = report::format_violations(&findings);
     ensure!(violations.is_empty(), "{violations}");

@@ -1,5 +1,5 @@
-//! Tracks the expected texts of the messages of a model workload (see `model_workload.rs`), whose users edit them while processes die. Each edit is repeated until
-//! it is answered, so the newest text of each message is known.
+//! Tracks the expected texts of the messages of a model workload (see `model_workload.rs`), whose users edit them while
+//! processes die. Each edit is repeated until it is answered, so the newest text of each message is known.
 
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
@@ -29,7 +29,12 @@ impl EditModel {
     /// Adds a message. `response` is the answer of `/message/send`.
     pub(crate) fn record_sent(&mut self, channel: &ChannelKey, payload: &str, response: &Value) -> anyhow::Result<()> {
         let id = response["data"]["message_id"].as_i64().with_context(|| format!("no message id: {response}"))?;
-        self.0.push(TrackedMessage { channel: channel.clone(), id: id.to_string(), payload: payload.to_owned(), version: 0 });
+        self.0.push(TrackedMessage {
+            channel: channel.clone(),
+            id: id.to_string(),
+            payload: payload.to_owned(),
+            version: 0,
+        });
         Ok(())
     }
 
@@ -43,7 +48,8 @@ impl EditModel {
     pub(crate) fn edit_request(&self, index: usize, new_text: &str) -> Value {
         let TrackedMessage { id, version, .. } = &self.0[index];
         json!({
-            "message_id": id, "expected_version": version.to_string(), "expected_content_epoch": CONTENT_EPOCH, "request_id": new_text,
+            "message_id": id, "expected_version": version.to_string(), "expected_content_epoch": CONTENT_EPOCH,
+                "request_id": new_text,
             "payload": STANDARD.encode(new_text),
         })
     }
@@ -69,9 +75,11 @@ impl EditModel {
         channels
     }
 
-    /// Returns (id, payload, number of edits) of the messages of a channel, sorted. `only_edited`: without those that were never edited.
+    /// Returns (id, payload, number of edits) of the messages of a channel, sorted. `only_edited`: without those that
+    /// were never edited.
     pub(crate) fn expected_texts(&self, channel: &ChannelKey, only_edited: bool) -> Vec<Value> {
-        let matching = self.0.iter().filter(|message| message.channel == *channel && (!only_edited || message.version > 0));
+        let matching =
+            self.0.iter().filter(|message| message.channel == *channel && (!only_edited || message.version > 0));
         sorted(matching.map(|message| json!([message.id, message.payload, message.version.to_string()])))
     }
 }

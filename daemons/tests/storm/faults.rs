@@ -10,10 +10,11 @@ use wk_proto::node::v1::State;
 use crate::plan::Rng;
 use crate::single_node::Storm;
 
-/// A process that hangs is detected, killed and replaced within this time. It takes 3 s on an idle machine. If only the supervisor notices it, by its
-/// pings, it takes at least 15 s.
+/// A process that hangs is detected, killed and replaced within this time. It takes 3 s on an idle machine. If only the
+/// supervisor notices it, by its pings, it takes at least 15 s.
 const HANG_RECOVERY_TIMEOUT: Duration = Duration::from_secs(12);
-/// After a recovery, every source must get an acknowledgement within this time: the timeout of a SEND (5 s) and a margin.
+/// After a recovery, every source must get an acknowledgement within this time: the timeout of a SEND (5 s) and a
+/// margin.
 pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest random pause before a fault.
 const FAULT_DELAY_MS_MAX: usize = 600;
@@ -67,7 +68,8 @@ pub(crate) struct Recovery {
     pub recovered_us: u64,
 }
 
-/// Injects a fault after a random pause, and waits until the instances are ready again and every source gets acknowledgements.
+/// Injects a fault after a random pause, and waits until the instances are ready again and every source gets
+/// acknowledgements.
 ///
 /// # Errors
 /// The node does not come back, a hang is not repaired in time, or a source gets no acknowledgement any more.
@@ -136,7 +138,10 @@ pub(crate) async fn inject_fault(storm: &Storm, fault: Fault, rng: &mut Rng) -> 
     let ready_us = recorder.now_us();
     let downtime = Duration::from_micros(ready_us - injected_us);
     if let Err(sources) = recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await {
-        bail!("{}: ready after {downtime:?}, but {ACK_TIMEOUT:?} later no acknowledgement for sources {sources:?}", fault.name());
+        bail!(
+            "{}: ready after {downtime:?}, but {ACK_TIMEOUT:?} later no acknowledgement for sources {sources:?}",
+            fault.name()
+        );
     }
     let recovered_us = recorder.now_us();
     // Resets the count of crashes, so that the next one restarts without backoff.
@@ -188,8 +193,9 @@ impl Victim {
 
     /// Waits until a later generation has a process.
     async fn wait_respawned(&self, storm: &Storm) -> anyhow::Result<Self> {
-        let is_successor =
-            |i: &&wk_proto::supervisor::v1::InstanceStatus| i.name == self.name && i.generation > self.generation && i.pid != 0;
+        let is_successor = |i: &&wk_proto::supervisor::v1::InstanceStatus| {
+            i.name == self.name && i.generation > self.generation && i.pid != 0
+        };
         let description = format!("starting {} after generation {}", self.name, self.generation);
         let status = storm.node.wait_status(&description, |s| s.instances.iter().any(|i| is_successor(&i))).await?;
         let found = status.instances.iter().find(is_successor).context("just seen")?;

@@ -1,4 +1,5 @@
-//! A backend decides about each message before it is sent, and a plugin gets each stored message, while the processes between them die.
+//! A backend decides about each message before it is sent, and a plugin gets each stored message, while the processes
+//! between them die.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -72,7 +73,12 @@ async fn wait_archived(node: &Node, stored: &BTreeSet<MessageKey>) -> anyhow::Re
         let parse_key = |line: &str| {
             let mut words = line.split(' ');
             let (channel, seq) = (words.next()?, words.next()?.parse().ok()?);
-            Some((channel.split_once('@').map_or_else(|| channel.to_owned(), |(first, second)| person_channel_name(first, second)), seq))
+            Some((
+                channel
+                    .split_once('@')
+                    .map_or_else(|| channel.to_owned(), |(first, second)| person_channel_name(first, second)),
+                seq,
+            ))
         };
         let archived: BTreeSet<MessageKey> = text.lines().filter_map(parse_key).collect();
         let missing: Vec<&MessageKey> = stored.iter().filter(|parse_key| !archived.contains(parse_key)).collect();

@@ -1,5 +1,5 @@
-//! Enables fixed bugs again, one at a time. The checker must find each of them, because otherwise a clean run of the other scenarios would prove
-//! nothing.
+//! Enables fixed bugs again, one at a time. The checker must find each of them, because otherwise a clean run of the
+//! other scenarios would prove nothing.
 
 use anyhow::{Context as _, ensure};
 
@@ -24,7 +24,8 @@ struct InjectedBug {
 /// One bug of each kind.
 fn injected_bugs() -> [InjectedBug; 3] {
     [
-        // The gateway hangs. Messages that the push worker has prepared for it are already settled, and are lost with the push worker.
+        // The gateway hangs. Messages that the push worker has prepared for it are already settled, and are lost with
+        // the push worker.
         InjectedBug {
             name: "early-settlement",
             write_delay_ms: "0",
@@ -32,7 +33,8 @@ fn injected_bugs() -> [InjectedBug; 3] {
             fault_count: 2,
             expected_violation: "not delivered",
         },
-        // Appends of the first process are still being written when the second one reads the journal. The delay makes this likely.
+        // Appends of the first process are still being written when the second one reads the journal. The delay makes
+        // this likely.
         InjectedBug {
             name: "no-fence",
             write_delay_ms: "500",
@@ -51,8 +53,8 @@ fn injected_bugs() -> [InjectedBug; 3] {
     ]
 }
 
-/// Runs one storm with the first bug, which shows that the checker finds bugs. With several rounds there is a storm for each bug. Then each
-/// storm is repeated without its bug, and must be clean.
+/// Runs one storm with the first bug, which shows that the checker finds bugs. With several rounds there is a storm for
+/// each bug. Then each storm is repeated without its bug, and must be clean.
 pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     let storm_count = if run.rounds > 1 { injected_bugs().len() } else { 1 };
     for injected in injected_bugs().into_iter().take(storm_count) {
@@ -77,7 +79,9 @@ async fn run_storm(run: &ScenarioRun, injected: &InjectedBug, name: &str) -> any
     let env = [("WK_FAULT_BUG", name), ("WK_FAULT_WRITE_DELAY_MS", injected.write_delay_ms)];
     let storm = Storm::start_with_env(Plan::new(run.seed), run.seed, "mode: test", &env).await?;
     for _ in 0..injected.fault_count {
-        inject_fault(&storm, injected.fault.clone(), &mut rng).await.with_context(|| format!("bug {}", injected.name))?;
+        inject_fault(&storm, injected.fault.clone(), &mut rng)
+            .await
+            .with_context(|| format!("bug {}", injected.name))?;
     }
     let outcome = if name.is_empty() { storm.finish().await? } else { storm.finish_expecting_loss().await? };
     let kinds = outcome.findings.counts_by_kind();

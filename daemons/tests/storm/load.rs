@@ -41,18 +41,30 @@ pub(crate) struct Load {
 pub(crate) async fn start_sink(recorder: &Arc<Recorder>, ip: Ipv4Addr) -> anyhow::Result<Arc<WebhookSink>> {
     let recorder = Arc::clone(recorder);
     Ok(Arc::new(
-        WebhookSink::with_callback_on(ip, Box::new(move |name, body| recorder.record_webhooks(parse_webhooks(name, &body)))).await?,
+        WebhookSink::with_callback_on(
+            ip,
+            Box::new(move |name, body| recorder.record_webhooks(parse_webhooks(name, &body))),
+        )
+        .await?,
     ))
 }
 
 /// Returns the configuration of a node that sends its webhooks to this backend.
 pub(crate) fn webhook_config(sink: &WebhookSink) -> String {
-    format!("webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 100ms\n  focusEvents: [msg.notify]", sink.url())
+    format!(
+        "webhook:\n  httpAddr: \"{}\"\n  msgNotifyEventPushInterval: 100ms\n  focusEvents: [msg.notify]",
+        sink.url()
+    )
 }
 
 impl Load {
     /// Creates the groups, logs in all users and waits until all of them send.
-    pub(crate) async fn spawn(recorder: &Arc<Recorder>, api: Api, resolver: &Resolver, seed: u64) -> anyhow::Result<Self> {
+    pub(crate) async fn spawn(
+        recorder: &Arc<Recorder>,
+        api: Api,
+        resolver: &Resolver,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
         let mut load = Self { recorder: Arc::clone(recorder), api, tasks: JoinSet::new(), workloads: JoinSet::new() };
         let plan = &recorder.plan;
         let groups = plan.channels.iter().filter_map(|channel| match channel {
@@ -84,7 +96,8 @@ impl Load {
             load.tasks.spawn(run_backend(Arc::clone(recorder), index, load.api.clone(), seed));
         }
         for index in 0..plan.model_workloads {
-            load.workloads.spawn(ModelWorkload::new(index, load.api.clone(), seed, plan.retry_timeout).run(Arc::clone(recorder)));
+            load.workloads
+                .spawn(ModelWorkload::new(index, load.api.clone(), seed, plan.retry_timeout).run(Arc::clone(recorder)));
         }
         recorder
             .wait_acks_since(0, wk_testkit::TEST_TIMEOUT)
@@ -93,7 +106,8 @@ impl Load {
         Ok(load)
     }
 
-    /// Stops sending, and waits until all messages have arrived or there was no progress for `idle_timeout`. Then checks the records.
+    /// Stops sending, and waits until all messages have arrived or there was no progress for `idle_timeout`. Then
+    /// checks the records.
     pub(crate) async fn drain_and_check(&mut self, idle_timeout: Duration) -> anyhow::Result<Findings> {
         self.recorder.set_phase(Phase::Drain);
         self.recorder.wait_all_responses(RESPONSE_TIMEOUT).await;
@@ -103,9 +117,12 @@ impl Load {
         findings
     }
 
-    /// Ends all model workloads and checks their data. Then runs `rebuild`, which creates missing conversations, and checks again: the rebuild must change
-    /// nothing.
-    pub(crate) async fn finish_workloads(&mut self, rebuild: impl Future<Output = anyhow::Result<()>>) -> anyhow::Result<()> {
+    /// Ends all model workloads and checks their data. Then runs `rebuild`, which creates missing conversations, and
+    /// checks again: the rebuild must change nothing.
+    pub(crate) async fn finish_workloads(
+        &mut self,
+        rebuild: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
         let mut workloads = Vec::new();
         while let Some(workload) = self.workloads.join_next().await {
             workloads.push(workload??);
@@ -131,7 +148,8 @@ impl Load {
                 logs = self.fetch_logs().await?;
             }
             let (sources, webhooks) = self.recorder.records();
-            let findings = check(&RunRecords { plan: &self.recorder.plan, sources: &sources, logs: &logs, webhooks: &webhooks });
+            let findings =
+                check(&RunRecords { plan: &self.recorder.plan, sources: &sources, logs: &logs, webhooks: &webhooks });
             let now = tokio::time::Instant::now();
             if self.recorder.record_count() != record_count {
                 (record_count, progressed_at) = (self.recorder.record_count(), now);
@@ -164,7 +182,8 @@ impl Load {
     }
 }
 
-/// Creates a group. With slow writes the conversations of its members may take longer than the timeout, so the request is repeated.
+/// Creates a group. With slow writes the conversations of its members may take longer than the timeout, so the request
+/// is repeated.
 async fn create_group(api: &Api, id: &str, members: &[&str]) -> anyhow::Result<()> {
     let deadline = tokio::time::Instant::now() + wk_testkit::TEST_TIMEOUT;
     loop {
@@ -199,7 +218,9 @@ fn parse_webhooks(name: &str, body: &Value) -> Vec<WebhookRecord> {
         seq: m["message_seq"].as_u64().unwrap_or(0),
     };
     let is_planned = |m: &&Value| {
-        m["from_uid"].as_str().is_some_and(|uid| !uid.starts_with(POISON_UID_PREFIX) && !uid.starts_with(model_workload::ID_PREFIX))
+        m["from_uid"]
+            .as_str()
+            .is_some_and(|uid| !uid.starts_with(POISON_UID_PREFIX) && !uid.starts_with(model_workload::ID_PREFIX))
     };
     body.as_array().map(|messages| messages.iter().filter(is_planned).map(parse).collect()).unwrap_or_default()
 }

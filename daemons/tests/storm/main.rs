@@ -1,15 +1,18 @@
-//! A *storm* is a test that kills and stops real processes under load. Clients and backends record what they see, and a checker compares all records
-//! with the log.
+//! A *storm* is a test that kills and stops real processes under load. Clients and backends record what they see, and a
+//! checker compares all records with the log.
 //!
-//! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets `WK_BIN_DIR`, `WK_STORM_SEED`,
-//! `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its default number of rounds with seed 1. A scenario whose faults
-//! are also part of another scenario runs only when it is named. `nodes` and `original` need root, and take `--fault NAME` and `--limit MS`.
+//! Run by `cargo xtask storm [--seed N] [--rounds N] [--scenario NAME]`, which builds the binaries and sets
+//! `WK_BIN_DIR`, `WK_STORM_SEED`, `WK_STORM_ROUNDS` and `WK_STORM_SCENARIO`. Without them, each scenario runs its
+//! default number of rounds with seed 1. A scenario whose faults are also part of another scenario runs only when it is
+//! named. `nodes` and `original` need root, and take `--fault NAME` and `--limit MS`.
 //!
-//! Modules: `plan` generates all participants from the seed. `source` has the connections and backends that record what they see. `model_workload` has users
-//! whose conversations are checked against a model. `load` runs all of these, and `recorder` holds their records. `faults` injects the faults, `check`
-//! compares the records with the log, and `report` prints the result.
+//! Modules: `plan` generates all participants from the seed. `source` has the connections and backends that record what
+//! they see. `model_workload` has users whose conversations are checked against a model. `load` runs all of these, and
+//! `recorder` holds their records. `faults` injects the faults, `check` compares the records with the log, and `report`
+//! prints the result.
 //!
-//! Deliberately absent: any access to the internals of the daemons. The checks use only data that clients, backends and operators can see.
+//! Deliberately absent: any access to the internals of the daemons. The checks use only data that clients, backends and
+//! operators can see.
 
 mod check;
 mod churn;
@@ -48,8 +51,8 @@ fn env_u64(name: &str, default: u64) -> anyhow::Result<u64> {
     }
 }
 
-/// Returns the run of a scenario. Returns `None` if another scenario was requested. If none was requested, also returns `None` for a scenario that is
-/// part of the larger scenario `part_of`.
+/// Returns the run of a scenario. Returns `None` if another scenario was requested. If none was requested, also returns
+/// `None` for a scenario that is part of the larger scenario `part_of`.
 fn select_run(scenario: &'static str, rounds: usize, part_of: Option<&str>) -> anyhow::Result<Option<ScenarioRun>> {
     let env = Env::from_process();
     let requested = env.get("WK_STORM_SCENARIO").filter(|requested| !requested.is_empty());

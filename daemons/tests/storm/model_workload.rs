@@ -1,5 +1,6 @@
-//! A workload of a small, closed set of users who send, edit, join, leave, read, delete and fetch commands while processes die. No other user uses
-//! their channels, and each operation is repeated until it is answered. So the correct answers for all its users are known from the model.
+//! A workload of a small, closed set of users who send, edit, join, leave, read, delete and fetch commands while
+//! processes die. No other user uses their channels, and each operation is repeated until it is answered. So the
+//! correct answers for all its users are known from the model.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,7 +65,9 @@ impl ModelWorkload {
         while recorder.phase() == Phase::Send {
             ticker.tick().await;
             let uid = self.random_user();
-            self.run_operation(&uid).await.with_context(|| format!("operation {} of circle {}", self.operations, self.index))?;
+            self.run_operation(&uid)
+                .await
+                .with_context(|| format!("operation {} of circle {}", self.operations, self.index))?;
             self.operations += 1;
             if self.operations.is_multiple_of(8) {
                 self.check_conversations(&uid).await?;
@@ -101,7 +104,11 @@ impl ModelWorkload {
     /// Returns a group, or the channel of this user with another one.
     fn random_channel(&mut self, uid: &str) -> ChannelKey {
         let other = self.random_user();
-        if other == uid { self.random_group() } else { ChannelKey::new(person_channel_id(uid, &other), ChannelType::PERSON) }
+        if other == uid {
+            self.random_group()
+        } else {
+            ChannelKey::new(person_channel_id(uid, &other), ChannelType::PERSON)
+        }
     }
 
     /// Runs one operation of a user, and repeats it until it is answered.
@@ -145,8 +152,10 @@ impl ModelWorkload {
     /// Sends a message or a command through the API, with the user as its sender.
     async fn send(&mut self, uid: &str, channel: &ChannelKey, is_command: bool) -> anyhow::Result<()> {
         let message = json!({
-            "from_uid": uid, "channel_id": client_channel_id(uid, channel), "channel_type": channel.kind.0, "payload": INITIAL_PAYLOAD,
-            "client_msg_no": format!("{}-{}", self.index, self.operations), "header": {"sync_once": u8::from(is_command)},
+            "from_uid": uid, "channel_id": client_channel_id(uid, channel), "channel_type": channel.kind.0,
+                "payload": INITIAL_PAYLOAD,
+            "client_msg_no": format!("{}-{}", self.index, self.operations),
+                "header": {"sync_once": u8::from(is_command)},
         });
         let response = self.post_until_ok("/message/send", &message).await?;
         if !is_command {
@@ -188,7 +197,12 @@ impl ModelWorkload {
                     break;
                 }
             }
-            ensure!(actual_texts(&listed) == edited, "{channel:?}: the changes should be {}: {}", json!(edited), json!(listed));
+            ensure!(
+                actual_texts(&listed) == edited,
+                "{channel:?}: the changes should be {}: {}",
+                json!(edited),
+                json!(listed)
+            );
         }
         Ok(())
     }
@@ -210,7 +224,8 @@ impl ModelWorkload {
 
     /// Checks the conversations, in one answer and in pages.
     async fn check_conversations(&self, uid: &str) -> anyhow::Result<()> {
-        let mut expected: Vec<Value> = self.model.conversations(uid).iter().map(|view| expected_summary(uid, view)).collect();
+        let mut expected: Vec<Value> =
+            self.model.conversations(uid).iter().map(|view| expected_summary(uid, view)).collect();
         expected.sort_by_key(Value::to_string);
         let request = json!({"uid": uid, "msg_count": RECENT_COUNT});
         let is_expected = |response: &Value| {
@@ -220,7 +235,8 @@ impl ModelWorkload {
         };
         let all = self.post_until("/conversation/sync", &request, is_expected).await;
         let all = all.with_context(|| format!("{uid} should have {}", json!(expected)))?;
-        let timestamps: Vec<i64> = all.as_array().into_iter().flatten().filter_map(|c| c["timestamp"].as_i64()).collect();
+        let timestamps: Vec<i64> =
+            all.as_array().into_iter().flatten().filter_map(|c| c["timestamp"].as_i64()).collect();
         ensure!(timestamps.is_sorted_by(|a, b| a >= b), "{uid}: the newest conversation does not come first: {all}");
         let mut paged = Vec::new();
         for page in 1.. {
@@ -240,8 +256,14 @@ impl ModelWorkload {
         self.post_until(path, body, |_| true).await
     }
 
-    /// Repeats a request until the answer is correct. The result of an operation may become visible shortly after its answer.
-    async fn post_until(&self, path: &str, body: &Value, is_expected: impl Fn(&Value) -> bool) -> anyhow::Result<Value> {
+    /// Repeats a request until the answer is correct. The result of an operation may become visible shortly after its
+    /// answer.
+    async fn post_until(
+        &self,
+        path: &str,
+        body: &Value,
+        is_expected: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<Value> {
         let deadline = tokio::time::Instant::now() + self.timeout;
         let mut retry = tokio::time::interval(Duration::from_millis(50));
         loop {
@@ -256,9 +278,11 @@ impl ModelWorkload {
     }
 }
 
-/// Sets user and channel in a request. The user is `uid`. In a person channel of two other users, it is the first of them.
+/// Sets user and channel in a request. The user is `uid`. In a person channel of two other users, it is the first of
+/// them.
 fn set_user_and_channel(request: &mut Value, uid: &str, channel: &ChannelKey) {
-    let pair = person_parts(&channel.id).filter(|(first, other)| channel.kind == ChannelType::PERSON && ![*first, *other].contains(&uid));
+    let pair = person_parts(&channel.id)
+        .filter(|(first, other)| channel.kind == ChannelType::PERSON && ![*first, *other].contains(&uid));
     let uid = pair.map_or(uid, |(first, _)| first);
     for (name, value) in [("uid", uid), ("login_uid", uid), ("channel_id", client_channel_id(uid, channel))] {
         request[name] = value.into();

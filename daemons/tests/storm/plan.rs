@@ -80,7 +80,8 @@ impl Channel {
     }
 }
 
-/// Plan of a storm. A *source* is a connection, or a backend that sends through the API. Backends are numbered after the connections.
+/// Plan of a storm. A *source* is a connection, or a backend that sends through the API. Backends are numbered after
+/// the connections.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub users: Vec<String>,
@@ -111,8 +112,9 @@ struct PlanSize {
 }
 
 impl Plan {
-    /// 64 connections of 48 users (16 of them with two devices), 120 person channels, 80 groups, 2 backends. They send about 1,600 messages per
-    /// second, which does not saturate the machine. So any pause comes from the server, not from overload.
+    /// 64 connections of 48 users (16 of them with two devices), 120 person channels, 80 groups, 2 backends. They send
+    /// about 1,600 messages per second, which does not saturate the machine. So any pause comes from the server, not
+    /// from overload.
     pub(crate) fn new(seed: u64) -> Self {
         let size = PlanSize { users: 48, conns: 64, person_channels: 120, groups: 80, backends: 2, model_workloads: 6 };
         Self::with_size(seed, &size, Duration::from_millis(40))
@@ -131,7 +133,11 @@ impl Plan {
             .map(|n| Conn {
                 user: n % user_count,
                 device_flag: u8::from(n >= user_count),
-                protocol: if n % 5 == 4 { Protocol::Json } else { Protocol::Binary(u8::try_from(2 + n % 5 + n / 5 % 2).unwrap_or(5)) },
+                protocol: if n % 5 == 4 {
+                    Protocol::Json
+                } else {
+                    Protocol::Binary(u8::try_from(2 + n % 5 + n / 5 % 2).unwrap_or(5))
+                },
                 is_stuck: false,
             })
             .collect();
@@ -195,10 +201,12 @@ impl Plan {
         (0..self.channels.len()).filter(|&c| self.channels[c].has_member(user)).collect()
     }
 
-    /// Returns the connections that must receive a message from `source` to `channel`: all connections of all members, except for the sending one.
+    /// Returns the connections that must receive a message from `source` to `channel`: all connections of all members,
+    /// except for the sending one.
     pub(crate) fn receivers(&self, channel: usize, source: usize) -> impl Iterator<Item = usize> + '_ {
         let channel = &self.channels[channel];
-        (0..self.conns.len()).filter(move |&n| n != source && !self.conns[n].is_stuck && channel.has_member(self.conns[n].user))
+        (0..self.conns.len())
+            .filter(move |&n| n != source && !self.conns[n].is_stuck && channel.has_member(self.conns[n].user))
     }
 
     /// Whether a channel's messages also go to a connection that never reads.

@@ -1,5 +1,5 @@
-//! A message that crashes every worker that handles it. After two crashes only this message is refused, and kept for operators. Everything else
-//! continues.
+//! A message that crashes every worker that handles it. After two crashes only this message is refused, and kept for
+//! operators. Everything else continues.
 
 use std::time::Duration;
 
@@ -10,11 +10,13 @@ use crate::plan::Plan;
 use crate::scenarios::ScenarioRun;
 use crate::single_node::Storm;
 
-/// Prefix of the senders of messages that crash workers. They are not users of the plan, so the records of the load are not affected.
+/// Prefix of the senders of messages that crash workers. They are not users of the plan, so the records of the load are
+/// not affected.
 pub(crate) const POISON_UID_PREFIX: &str = "poisoner";
 /// Pools to test. Each gets one message that crashes its worker.
 const POOLS: [&str; 3] = ["user", "channel", "push"];
-/// Time limit for the refusal. It covers two crashes, two restarts (the second one with a short backoff), and the timeout of the SEND.
+/// Time limit for the refusal. It covers two crashes, two restarts (the second one with a short backoff), and the
+/// timeout of the SEND.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Reason of a message that has crashed two workers.
 const SYSTEM_ERROR: u8 = 15;
@@ -41,7 +43,8 @@ pub(crate) async fn run(run: &ScenarioRun) -> anyhow::Result<()> {
     run.finish_and_check(storm, &[], failure).await.map(drop)
 }
 
-/// Sends the message that crashes the worker of this pool. `poison_count` counts these messages on the node, including this one.
+/// Sends the message that crashes the worker of this pool. `poison_count` counts these messages on the node, including
+/// this one.
 async fn send_poison(storm: &Storm, pool: &str, poison_count: usize) -> anyhow::Result<()> {
     let tcp = storm.node.tcp().await?;
     let target_uid = format!("target-{pool}");
@@ -56,13 +59,19 @@ async fn send_poison(storm: &Storm, pool: &str, poison_count: usize) -> anyhow::
     ensure!(ack.reason.0 == expected, "the message was answered with reason {}", ack.reason.0);
     let has_recovered = |s: &wk_proto::supervisor::v1::Snapshot| {
         let state = wk_proto::node::v1::State::Ready;
-        s.instances.iter().any(|i| i.name == worker && i.generation >= before + CRASHES_PER_MESSAGE && i.state() == state)
+        s.instances
+            .iter()
+            .any(|i| i.name == worker && i.generation >= before + CRASHES_PER_MESSAGE && i.state() == state)
     };
     storm.node.wait_status("alive after two deaths", has_recovered).await?;
     wait_quarantined(storm, poison_count).await?;
     // Everything else continues, also between these two users and in this channel.
     let now = storm.recorder.now_us();
-    storm.recorder.wait_acks_since(now, REFUSAL_TIMEOUT).await.map_err(|sources| anyhow::anyhow!("sources {sources:?} are stuck"))?;
+    storm
+        .recorder
+        .wait_acks_since(now, REFUSAL_TIMEOUT)
+        .await
+        .map_err(|sources| anyhow::anyhow!("sources {sources:?} are stuck"))?;
     let seq = sender.send(&target_uid, 1, "harmless", b"harmless").await?;
     let ack = wait_ack(&mut sender, seq).await?;
     ensure!(ack.reason.is_success(), "the next message was answered with reason {}", ack.reason.0);

@@ -1,5 +1,5 @@
-//! State that all tasks of a storm test share: the clock, the phase, and the records. *Sources* (clients and backends) record what they send and
-//! receive. The *sink* records the webhooks.
+//! State that all tasks of a storm test share: the clock, the phase, and the records. *Sources* (clients and backends)
+//! record what they send and receive. The *sink* records the webhooks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -79,7 +79,10 @@ impl Recorder {
     /// Returns the channel of a recorded message.
     pub(crate) fn sent_channel(&self, source: usize, message_index: u32) -> usize {
         let sent = &self.sources[source].lock().sent;
-        usize::try_from(message_index).ok().and_then(|message_index| sent.get(message_index)).map_or(0, |sent| sent.channel)
+        usize::try_from(message_index)
+            .ok()
+            .and_then(|message_index| sent.get(message_index))
+            .map_or(0, |sent| sent.channel)
     }
 
     /// Records an answer to a message. `None`: it matches no message.
@@ -134,10 +137,14 @@ impl Recorder {
         let ago = |us: &u64| Duration::from_micros(now_us.saturating_sub(*us));
         let pending = record.sent.iter().enumerate().filter(|(_, sent)| sent.responses.is_empty());
         let pending: Vec<String> = pending
-            .map(|(index, sent)| format!("{source}/{index} to {:?} {:.1?} ago", self.plan.channels[sent.channel], ago(&sent.at_us)))
+            .map(|(index, sent)| {
+                format!("{source}/{index} to {:?} {:.1?} ago", self.plan.channels[sent.channel], ago(&sent.at_us))
+            })
             .collect();
         let last_outage = record.outages.last().map(|(from, to)| (ago(from), ago(to)));
-        format!("source {source} waits for the answer to {pending:?}; last disconnect (start, end): {last_outage:.1?} ago")
+        format!(
+            "source {source} waits for the answer to {pending:?}; last disconnect (start, end): {last_outage:.1?} ago"
+        )
     }
 
     /// Returns the number of reconnects of all sources.
@@ -168,13 +175,17 @@ impl Recorder {
         let lagging = || -> Vec<usize> {
             (0..self.last_acked_us.len())
                 .filter(|&s| !self.plan.conns.get(s).is_some_and(|c| c.is_stuck))
-                .filter(|&s| self.last_acked_us[s].load(Ordering::Relaxed) <= since_us && self.sources[s].lock().end_reason.is_none())
+                .filter(|&s| {
+                    self.last_acked_us[s].load(Ordering::Relaxed) <= since_us
+                        && self.sources[s].lock().end_reason.is_none()
+                })
                 .collect()
         };
         self.wait_progress(timeout, || lagging().is_empty()).await.then_some(()).ok_or_else(lagging)
     }
 
-    /// Waits until every send is answered or its source has ended. Returns false if some sends are still unanswered after `timeout`.
+    /// Waits until every send is answered or its source has ended. Returns false if some sends are still unanswered
+    /// after `timeout`.
     pub(crate) async fn wait_all_responses(&self, timeout: Duration) -> bool {
         let pending = |s: &Mutex<SourceRecord>| {
             let record = s.lock();

@@ -3,7 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// Id of a message for the whole run. Its payload begins with it (`source/number/`), so records can be matched without the server.
+/// Id of a message for the whole run. Its payload begins with it (`source/number/`), so records can be matched without
+/// the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct MessageKey {
     pub source: u16,
@@ -78,7 +79,8 @@ pub(crate) struct SourceRecord {
     pub unmatched_responses: u64,
     /// Reason why the source ended too early.
     pub end_reason: Option<String>,
-    /// Periods without a connection. Each begins a little earlier, to cover messages that were in flight. Unit: µs of the run.
+    /// Periods without a connection. Each begins a little earlier, to cover messages that were in flight. Unit: µs of
+    /// the run.
     pub outages: Vec<(u64, u64)>,
     /// Node to which the source is connected.
     pub node: usize,

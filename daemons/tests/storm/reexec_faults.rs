@@ -1,5 +1,5 @@
-//! Replaces the program of the gateway while users chat, with a failure at each step. If the step can be undone, clients are not affected. If the
-//! process ends, its clients reconnect, and nothing is lost or duplicated.
+//! Replaces the program of the gateway while users chat, with a failure at each step. If the step can be undone,
+//! clients are not affected. If the process ends, its clients reconnect, and nothing is lost or duplicated.
 
 use std::fs;
 use std::time::Duration;
@@ -37,8 +37,8 @@ enum ExtraFault {
 }
 use ExtraFault::{Kill, Nothing, Scale};
 
-/// Each entry has the fault to inject into the reexec (`daemons/shared/lifecycle/src/reexec/fault.rs`), the expected result, and an additional
-/// fault. A run with few rounds uses only the first entries.
+/// Each entry has the fault to inject into the reexec (`daemons/shared/lifecycle/src/reexec/fault.rs`), the expected
+/// result, and an additional fault. A run with few rounds uses only the first entries.
 const CASES: [(&str, Outcome, ExtraFault); 30] = [
     ("none", Succeeded, Kill("worker.push@0")),
     ("pack:error", Succeeded, Kill("worker.user@0")),
@@ -130,7 +130,12 @@ async fn run_reexec(
     }
     let recovered_us = recorder.now_us();
     let after = storm.node.instance("gateway@0").await?;
-    ensure!((after.pid == before.pid) == (outcome != ProcessExits), "process {} was {} before: {output}", after.pid, before.pid);
+    ensure!(
+        (after.pid == before.pid) == (outcome != ProcessExits),
+        "process {} was {} before: {output}",
+        after.pid,
+        before.pid
+    );
     let reconnects = recorder.reconnect_count() - reconnects_before;
     ensure!(outcome == ProcessExits || reconnects == 0, "{reconnects} clients were disconnected: {output}");
     // Resets the count of crashes.
@@ -154,7 +159,13 @@ async fn reexec_with_supervisor_kill(storm: &mut Storm, rng: &mut Rng) -> anyhow
     let ready_us = storm.recorder.now_us();
     let acks = storm.recorder.wait_acks_since(ready_us, ACK_TIMEOUT).await;
     acks.map_err(|sources| anyhow::anyhow!("no acknowledgement for sources {sources:?} after the supervisor's death"))?;
-    ensure!(storm.node.instance("gateway@0").await?.pid == before.pid, "another process serves after the supervisor's death");
-    ensure!(storm.recorder.reconnect_count() == reconnects_before, "clients were disconnected by the supervisor's death");
+    ensure!(
+        storm.node.instance("gateway@0").await?.pid == before.pid,
+        "another process serves after the supervisor's death"
+    );
+    ensure!(
+        storm.recorder.reconnect_count() == reconnects_before,
+        "clients were disconnected by the supervisor's death"
+    );
     Ok(())
 }

@@ -11,7 +11,8 @@ use crate::report;
 use crate::single_node::Storm;
 
 /// One instance of each daemon that may die without an effect on clients.
-const VICTIMS: [&str; 6] = ["worker.user@0", "worker.channel@0", "worker.push@0", "api@0", "plugin-host@0", "cluster@0"];
+const VICTIMS: [&str; 6] =
+    ["worker.user@0", "worker.channel@0", "worker.push@0", "api@0", "plugin-host@0", "cluster@0"];
 
 /// Pairs of crashes that belong together.
 const DOUBLE_KILLS: [Fault; 8] = [
@@ -74,7 +75,8 @@ impl ScenarioRun {
         Storm::start(plan, self.seed, extra_yaml).await.map_err(|e| e.context("the storm could not begin"))
     }
 
-    /// Ends the storm and prints its statistics. If a guarantee was broken, fails with the details. The node keeps running.
+    /// Ends the storm and prints its statistics. If a guarantee was broken, fails with the details. The node keeps
+    /// running.
     pub(crate) async fn finish_and_check(
         &self,
         storm: Storm,
@@ -103,7 +105,8 @@ impl ScenarioRun {
         anyhow::bail!("{failure}\nthe node's story:\n{}\n{failure}", outcome.node.log_tail())
     }
 
-    /// Runs the faults of `kills`, `hangs` and `double_kills` in one storm. This saves time, because starting and finishing a storm is its slowest part.
+    /// Runs the faults of `kills`, `hangs` and `double_kills` in one storm. This saves time, because starting and
+    /// finishing a storm is its slowest part.
     pub(crate) async fn process_faults(&self) -> anyhow::Result<()> {
         let faults = [&VICTIMS.map(Fault::Kill)[..], &VICTIMS.map(Fault::Hang), &DOUBLE_KILLS].concat();
         self.run_faults("", &faults).await
@@ -126,8 +129,15 @@ impl ScenarioRun {
 
     /// Kills workers in pools with two workers.
     pub(crate) async fn multi_worker(&self) -> anyhow::Result<()> {
-        let faults =
-            ["worker.user@0", "worker.channel@1", "worker.push@0", "worker.user@1", "worker.channel@0", "worker.push@1"].map(Fault::Kill);
+        let faults = [
+            "worker.user@0",
+            "worker.channel@1",
+            "worker.push@0",
+            "worker.user@1",
+            "worker.channel@0",
+            "worker.push@1",
+        ]
+        .map(Fault::Kill);
         self.run_faults("workers:\n  user: 2\n  channel: 2\n  push: 2", &faults).await
     }
 
@@ -195,15 +205,16 @@ impl ScenarioRun {
         self.run_without_faults(storm, "nobody (slow receiver)", ACK_TIMEOUT).await
     }
 
-    /// Delays each write of the cluster by half a second. Everything is slow, but nothing is lost, and memory stays bounded.
+    /// Delays each write of the cluster by half a second. Everything is slow, but nothing is lost, and memory stays
+    /// bounded.
     pub(crate) async fn slow_writes(&self) -> anyhow::Result<()> {
         let env = [("WK_FAULT_WRITE_DELAY_MS", "500")];
         let storm = Storm::start_with_env(Plan::new(self.seed), self.seed, "mode: test", &env).await?;
         self.run_without_faults(storm, "nobody (slow writes)", ACK_TIMEOUT).await
     }
 
-    /// Runs the load without injecting faults. A round is one second. Every source must get an acknowledgement within `ack_timeout`, and the memory of each
-    /// process must stay bounded.
+    /// Runs the load without injecting faults. A round is one second. Every source must get an acknowledgement within
+    /// `ack_timeout`, and the memory of each process must stay bounded.
     async fn run_without_faults(&self, storm: Storm, label: &'static str, ack_timeout: Duration) -> anyhow::Result<()> {
         let before = storm.memory_kib().await?;
         let start_us = storm.recorder.now_us();
@@ -226,11 +237,13 @@ impl ScenarioRun {
             }
         }
         let end_us = storm.recorder.now_us();
-        let entire_run = Recovery { fault: label.to_owned(), injected_us: start_us, ready_us: start_us, recovered_us: end_us };
+        let entire_run =
+            Recovery { fault: label.to_owned(), injected_us: start_us, ready_us: start_us, recovered_us: end_us };
         self.finish_and_check(storm, &[entire_run], failure).await.map(drop)
     }
 
-    /// The backend accepts webhooks but never answers, and the api dies meanwhile. Then the backend answers again, and must get all messages.
+    /// The backend accepts webhooks but never answers, and the api dies meanwhile. Then the backend answers again, and
+    /// must get all messages.
     pub(crate) async fn hanging_sink(&self) -> anyhow::Result<()> {
         let mut rng = Rng::new(self.seed);
         let storm = self.start_storm(Plan::new(self.seed), "").await?;

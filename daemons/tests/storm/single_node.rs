@@ -1,4 +1,5 @@
-//! Runs a storm test on one node: starts the node and the load. After the faults, waits for the last messages and checks the records.
+//! Runs a storm test on one node: starts the node and the load. After the faults, waits for the last messages and
+//! checks the records.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -14,7 +15,8 @@ use crate::load::{Load, start_sink, webhook_config};
 use crate::plan::Plan;
 use crate::recorder::Recorder;
 
-/// Time without a new record after which missing messages count as lost. It is longer than one webhook retry (10 s without an answer).
+/// Time without a new record after which missing messages count as lost. It is longer than one webhook retry (10 s
+/// without an answer).
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Like [`IDLE_TIMEOUT`], for storms that are expected to lose messages.
 const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -28,19 +30,28 @@ pub(crate) struct Storm {
 }
 
 impl Storm {
-    /// Starts a node with additional configuration, creates the groups, logs in all users and waits until all of them send.
+    /// Starts a node with additional configuration, creates the groups, logs in all users and waits until all of them
+    /// send.
     pub(crate) async fn start(plan: Plan, seed: u64, extra_yaml: &str) -> anyhow::Result<Self> {
         Self::start_with_env(plan, seed, extra_yaml, &[]).await
     }
 
     /// Like [`Storm::start`], with additional environment variables for the node.
-    pub(crate) async fn start_with_env(plan: Plan, seed: u64, extra_yaml: &str, env: &[(&str, &str)]) -> anyhow::Result<Self> {
+    pub(crate) async fn start_with_env(
+        plan: Plan,
+        seed: u64,
+        extra_yaml: &str,
+        env: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
         let recorder = Recorder::new(plan);
         let sink = start_sink(&recorder, Ipv4Addr::LOCALHOST).await?;
-        let node = Node::start_with_env(&Options { extra_yaml: format!("{}\n{extra_yaml}", webhook_config(&sink)) }, env).await?;
+        let node =
+            Node::start_with_env(&Options { extra_yaml: format!("{}\n{extra_yaml}", webhook_config(&sink)) }, env)
+                .await?;
         let endpoint = Endpoint { node: 0, tcp: node.tcp().await?, ws: node.ws().await? };
-        let load =
-            Load::spawn(&recorder, node.api().await?, &Resolver::Single(endpoint), seed).await.map_err(|e| e.context(node.log_tail()))?;
+        let load = Load::spawn(&recorder, node.api().await?, &Resolver::Single(endpoint), seed)
+            .await
+            .map_err(|e| e.context(node.log_tail()))?;
         Ok(Self { node, sink, recorder, load })
     }
 
@@ -49,13 +60,15 @@ impl Storm {
         self.finish_with(IDLE_TIMEOUT, true).await
     }
 
-    /// Like [`Storm::finish`], for a storm that is expected to break guarantees. It waits less for missing messages, and does not check the model workloads.
+    /// Like [`Storm::finish`], for a storm that is expected to break guarantees. It waits less for missing messages,
+    /// and does not check the model workloads.
     pub(crate) async fn finish_expecting_loss(self) -> anyhow::Result<Outcome> {
         self.finish_with(SHORT_IDLE_TIMEOUT, false).await
     }
 
     async fn finish_with(mut self, idle_timeout: Duration, check_workloads: bool) -> anyhow::Result<Outcome> {
-        let mut findings = self.load.drain_and_check(idle_timeout).await.map_err(|e| e.context(self.node.log_tail()))?;
+        let mut findings =
+            self.load.drain_and_check(idle_timeout).await.map_err(|e| e.context(self.node.log_tail()))?;
         if check_workloads {
             let rebuild = async { self.node.wkctl_ok(&["conversations", "rebuild"]).await.map(drop) };
             if let Err(err) = self.load.finish_workloads(rebuild).await {

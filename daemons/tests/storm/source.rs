@@ -33,7 +33,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 const ROUTE_RETRY_DELAY: Duration = Duration::from_millis(150);
 /// After this time without an answer, the server counts as gone. A SEND is always answered within 5 s.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
-/// When a connection is lost, messages that were sent up to this long before its last event may not have reached it. Unit: µs.
+/// When a connection is lost, messages that were sent up to this long before its last event may not have reached it.
+/// Unit: µs.
 const IN_FLIGHT_WINDOW_US: u64 = 2_000_000;
 
 /// A logged-in connection of either kind.
@@ -111,7 +112,12 @@ pub(crate) struct LoadClient {
 
 impl LoadClient {
     /// Logs in as connection `source` of the plan.
-    pub(crate) async fn connect(recorder: &Arc<Recorder>, source: usize, resolver: &Resolver, seed: u64) -> anyhow::Result<Self> {
+    pub(crate) async fn connect(
+        recorder: &Arc<Recorder>,
+        source: usize,
+        resolver: &Resolver,
+        seed: u64,
+    ) -> anyhow::Result<Self> {
         let (plan, mut route_attempt) = (&recorder.plan, source);
         let (endpoint, client) = connect_with_retry(plan, source, resolver, &mut route_attempt).await?;
         recorder.record_node(source, endpoint.node);
@@ -151,7 +157,8 @@ impl LoadClient {
 
     /// Connects again.
     async fn reconnect(&mut self) -> anyhow::Result<()> {
-        let connected = connect_with_retry(&self.recorder.plan, self.source, &self.resolver, &mut self.route_attempt).await;
+        let connected =
+            connect_with_retry(&self.recorder.plan, self.source, &self.resolver, &mut self.route_attempt).await;
         (self.endpoint, self.client) = connected.map_err(|err| err.context("it cannot come back"))?;
         (self.last_response_at, self.failed_probes) = (Instant::now(), 0);
         self.recorder.record_node(self.source, self.endpoint.node);
@@ -217,11 +224,16 @@ impl LoadClient {
             }
             if may_send && Instant::now() >= self.next_send_at {
                 let channel = self.channels[self.rng.below(self.channels.len())];
-                self.next_send_at = Instant::now() + self.recorder.plan.send_interval.mul_f64(0.5 + self.rng.below(100) as f64 / 100.0);
+                self.next_send_at =
+                    Instant::now() + self.recorder.plan.send_interval.mul_f64(0.5 + self.rng.below(100) as f64 / 100.0);
                 self.send(self.recorder.record_send(self.source, channel)).await?;
                 continue;
             }
-            let timeout = if may_send { self.next_send_at.duration_since(Instant::now()).min(POLL_INTERVAL) } else { POLL_INTERVAL };
+            let timeout = if may_send {
+                self.next_send_at.duration_since(Instant::now()).min(POLL_INTERVAL)
+            } else {
+                POLL_INTERVAL
+            };
             let event = self.client.next_within(timeout).await?;
             // A close does not count: a gateway that hung may have sent nothing for seconds before it.
             if event.as_ref().is_some_and(|event| !matches!(event, Event::Disconnect(..) | Event::Closed)) {
@@ -246,7 +258,8 @@ impl LoadClient {
         let plan = &self.recorder.plan;
         let channel = self.recorder.sent_channel(self.source, index);
         let key = MessageKey { source: u16::try_from(self.source)?, index };
-        // Every fourth message has no `client_msg_no`, so only its id prevents a duplicate. A message that may be repeated needs one.
+        // Every fourth message has no `client_msg_no`, so only its id prevents a duplicate. A message that may be
+        // repeated needs one.
         let client_msg_no = if index % 4 == 3 && !plan.reconnects { String::new() } else { format!("no-{key}") };
         let channel_ref = plan.channel_for_user(channel, plan.conns[self.source].user);
         let payload = make_payload(plan, key, channel);
@@ -265,7 +278,9 @@ impl LoadClient {
         let id_and_seq = (message.message_id, message.message_seq);
         match self.channels_by_name.get(&(message.channel_id.clone(), message.channel_type)) {
             Some(&channel) => self.record_delivery(key, channel, &message.from_uid, id_and_seq),
-            None => self.recorder.record_delivery(self.source, Delivery { key, channel: None, id: id_and_seq.0, seq: id_and_seq.1 }),
+            None => self
+                .recorder
+                .record_delivery(self.source, Delivery { key, channel: None, id: id_and_seq.0, seq: id_and_seq.1 }),
         }
     }
 
@@ -274,7 +289,8 @@ impl LoadClient {
         let newest = self.newest_seqs.entry(channel).or_default();
         *newest = seq.max(*newest);
         let is_valid_sender = key.is_some_and(|k| sender_matches(&self.recorder.plan, k, from));
-        self.recorder.record_delivery(self.source, Delivery { key, channel: is_valid_sender.then_some(channel), id, seq });
+        self.recorder
+            .record_delivery(self.source, Delivery { key, channel: is_valid_sender.then_some(channel), id, seq });
     }
 }
 
@@ -298,7 +314,12 @@ async fn connect_with_retry(
 }
 
 /// Asks a node for its address and logs in there. Fails if that node goes down meanwhile.
-async fn try_connect(plan: &Plan, source: usize, resolver: &Resolver, route_attempt: usize) -> anyhow::Result<(Endpoint, AnyClient)> {
+async fn try_connect(
+    plan: &Plan,
+    source: usize,
+    resolver: &Resolver,
+    route_attempt: usize,
+) -> anyhow::Result<(Endpoint, AnyClient)> {
     let endpoint = resolver.resolve(route_attempt).await?;
     let client = tokio::select! {
         client = AnyClient::connect(plan, source, &endpoint) => client?,
@@ -339,16 +360,21 @@ pub(crate) async fn run_backend(recorder: Arc<Recorder>, source: usize, api: Api
         let channel = rng.below(plan.channels.len());
         let user = plan.channels[channel].first_member();
         let (channel_id, channel_type) = plan.channel_for_user(channel, user);
-        let key = MessageKey { source: u16::try_from(source).unwrap_or(u16::MAX), index: recorder.record_send(source, channel) };
+        let key = MessageKey {
+            source: u16::try_from(source).unwrap_or(u16::MAX),
+            index: recorder.record_send(source, channel),
+        };
         let body = json!({
             "header": {"red_dot": 1}, "client_msg_no": format!("no-{key}"), "from_uid": plan.users[user],
-            "channel_id": channel_id, "channel_type": channel_type, "payload": STANDARD.encode(make_payload(plan, key, channel)),
+            "channel_id": channel_id, "channel_type": channel_type,
+                "payload": STANDARD.encode(make_payload(plan, key, channel)),
         });
         let started = Instant::now();
         let response = loop {
             match api.post("/message/send", &body).await {
                 Ok((200, response)) => break Some(response),
-                // The api died during the request, or does not know the outcome. The `client_msg_no` makes the repeat idempotent.
+                // The api died during the request, or does not know the outcome. The `client_msg_no` makes the repeat
+                // idempotent.
                 _ if started.elapsed() < plan.retry_timeout => tokio::time::sleep(Duration::from_millis(20)).await,
                 _ => break None,
             }

@@ -21,8 +21,8 @@ const WORD_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which an event is repeated until it is answered.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const VICTIMS: [&str; 5] = ["worker.channel@0", "api@0", "cluster@0", "worker.push@0", "worker.channel@0"];
-/// Pause between two kills. Unsaved events are held by the channel worker and by the api. When one of them dies, the events must be saved before the
-/// other one is killed.
+/// Pause between two kills. Unsaved events are held by the channel worker and by the api. When one of them dies, the
+/// events must be saved before the other one is killed.
 const KILL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Writes texts on one node while `kill_count` of its processes are killed.
@@ -71,7 +71,8 @@ async fn stream_text(api: &Api, index: usize) -> anyhow::Result<String> {
         body.as_object_mut().into_iter().for_each(|body| body.extend(fields.as_object().cloned().unwrap_or_default()));
         body
     };
-    let start = body_with(json!({"from_uid": "robot", "is_stream": 1, "payload": STANDARD.encode(r#"{"content":""}"#)}));
+    let start =
+        body_with(json!({"from_uid": "robot", "is_stream": 1, "payload": STANDARD.encode(r#"{"content":""}"#)}));
     post_until_ok(api, "/message/send", &start).await?;
     let mut ticker = tokio::time::interval(WORD_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -80,12 +81,14 @@ async fn stream_text(api: &Api, index: usize) -> anyhow::Result<String> {
         ticker.tick().await;
         let delta = format!("{word} ");
         let payload = json!({"kind": "text", "delta": delta});
-        let event = body_with(json!({"event_id": format!("e{word}"), "event_type": "stream.delta", "payload": payload}));
+        let event =
+            body_with(json!({"event_id": format!("e{word}"), "event_type": "stream.delta", "payload": payload}));
         post_until_ok(api, "/message/event", &event).await?;
         text.push_str(&delta);
     }
     if should_close(index) {
-        post_until_ok(api, "/message/event", &body_with(json!({"event_id": "end", "event_type": "stream.close"}))).await?;
+        post_until_ok(api, "/message/event", &body_with(json!({"event_id": "end", "event_type": "stream.close"})))
+            .await?;
     }
     Ok(text)
 }
@@ -98,7 +101,9 @@ async fn post_until_ok(api: &Api, path: &str, body: &Value) -> anyhow::Result<()
         retry.tick().await;
         match api.post(path, body).await {
             Ok((200, _)) => return Ok(()),
-            response => ensure!(tokio::time::Instant::now() < deadline, "POST {path} {body} still answers {response:?}"),
+            response => {
+                ensure!(tokio::time::Instant::now() < deadline, "POST {path} {body} still answers {response:?}")
+            }
         }
     }
 }
@@ -110,7 +115,8 @@ async fn wait_closed_streams(phone: &mut Client, texts: &[String]) -> anyhow::Re
         let message = phone.next_message().await.with_context(|| format!("a phone lacks the texts {missing:?}"))?;
         let payload: Value = serde_json::from_slice(&message.payload)?;
         let index = message.client_msg_no.strip_prefix('s').and_then(|index| index.parse::<usize>().ok());
-        let is_complete = index.and_then(|index| texts.get(index)).is_some_and(|text| payload["content"] == text.as_str());
+        let is_complete =
+            index.and_then(|index| texts.get(index)).is_some_and(|text| payload["content"] == text.as_str());
         ensure!(is_complete, "a phone got {payload} as {}", message.client_msg_no);
         if let Some(index) = index {
             missing.remove(&index);
@@ -124,13 +130,15 @@ async fn check_history(api: &Api, texts: &[String]) -> anyhow::Result<()> {
     let mut found = 0;
     for group_index in 0..GROUPS {
         for message in api.history("reader", &group_id(group_index), 2).await? {
-            let index = message["client_msg_no"].as_str().and_then(|name| name.strip_prefix('s')?.parse::<usize>().ok());
+            let index =
+                message["client_msg_no"].as_str().and_then(|name| name.strip_prefix('s')?.parse::<usize>().ok());
             let index = index.with_context(|| format!("a message of ours: {message}"))?;
             let text = STANDARD.decode(message["stream_data"].as_str().unwrap_or_default())?;
-            let is_complete =
-                texts.get(index).is_some_and(|written| written.as_bytes() == text) && (message["end"] == 1) == should_close(index);
+            let is_complete = texts.get(index).is_some_and(|written| written.as_bytes() == text)
+                && (message["end"] == 1) == should_close(index);
             ensure!(is_complete, "text {index} is {:?}: {message}", String::from_utf8_lossy(&text));
-            let payload: Value = serde_json::from_slice(&STANDARD.decode(message["payload"].as_str().unwrap_or_default())?)?;
+            let payload: Value =
+                serde_json::from_slice(&STANDARD.decode(message["payload"].as_str().unwrap_or_default())?)?;
             let expected = texts.get(index).filter(|_| should_close(index)).map_or("", String::as_str);
             ensure!(payload["content"] == expected, "the message of text {index} has {payload}");
             found += 1;

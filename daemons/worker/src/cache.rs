@@ -4,8 +4,9 @@ use std::hash::Hash;
 
 use hashbrown::{Equivalent, HashMap};
 
-/// Map with two generations. When the young one holds half of the capacity, the old one is dropped and the young one becomes the old one. A read
-/// moves an entry to the young generation, so an entry survives at least `capacity / 2` other insertions after its last use.
+/// Map with two generations. When the young one holds half of the capacity, the old one is dropped and the young one
+/// becomes the old one. A read moves an entry to the young generation, so an entry survives at least `capacity / 2`
+/// other insertions after its last use.
 #[derive(Debug)]
 pub struct TwoGenCache<K, V> {
     young: HashMap<K, V>,

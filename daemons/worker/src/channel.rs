@@ -1,17 +1,19 @@
-//! Pool `channel`: owns channels. It checks permissions, appends messages to the log, sends SENDACKs, and distributes messages to the push workers. A
-//! *dispatch cursor* records how far the messages of a bucket are distributed.
+//! Pool `channel`: owns channels. It checks permissions, appends messages to the log, sends SENDACKs, and distributes
+//! messages to the push workers. A *dispatch cursor* records how far the messages of a bucket are distributed.
 //!
-//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] and [`calls`] send, [`registry`] holds all channels, [`state`] is one of them.
-//! [`wk_types::permission`], [`hooks`], `move_deadline`, [`buckets`], [`cursor`] and [`tag`] each make one kind of decision. A message goes through
-//! three stages: *incoming* ([`permissions`]), *appending* ([`append`]) and *distributing* ([`distribute`]).
+//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] and [`calls`] send, [`registry`] holds all
+//! channels, [`state`] is one of them. [`wk_types::permission`], [`hooks`], `move_deadline`, [`buckets`], [`cursor`]
+//! and [`tag`] each make one kind of decision. A message goes through three stages: *incoming* ([`permissions`]),
+//! *appending* ([`append`]) and *distributing* ([`distribute`]).
 //!
 //! Invariants
-//! - Messages of a channel are appended in the order in which they came. A channel has one append in flight. An append with an unknown outcome
-//!   is repeated unchanged before anything later.
+//! - Messages of a channel are appended in the order in which they came. A channel has one append in flight. An append
+//!   with an unknown outcome is repeated unchanged before anything later.
 //! - SENDACKs of a channel leave in the order of its SENDs. Stored and unstored messages share one distribution queue.
-//! - A bucket's cursor never passes a journal entry with an unsettled Deliver (an item for a push worker). It also never passes an index that an
-//!   append in flight may still get.
-//! - The cursor of a bucket is stored before the first append of the bucket. So the next owner finds every acknowledged message.
+//! - A bucket's cursor never passes a journal entry with an unsettled Deliver (an item for a push worker). It also
+//!   never passes an index that an append in flight may still get.
+//! - The cursor of a bucket is stored before the first append of the bucket. So the next owner finds every acknowledged
+//!   message.
 
 pub mod activation;
 pub mod append;

@@ -67,10 +67,20 @@ mod tests {
         assert!(!user_rules(&config).token_auth_on && channel_rules(&config).person_allow_list_off);
         let visitors = |visitors_on, token_auth_on| {
             let customer_service = wk_config::CustomerService { visitors_on, ..Default::default() };
-            user_rules(&Config { customer_service, token_auth_on, ..Config::default() }).visitors.is_visitor("v1___vstr")
+            user_rules(&Config { customer_service, token_auth_on, ..Config::default() })
+                .visitors
+                .is_visitor("v1___vstr")
         };
-        assert!(visitors(None, true) && visitors(Some(true), true) && !visitors(Some(false), true) && !visitors(None, false));
+        assert!(
+            visitors(None, true)
+                && visitors(Some(true), true)
+                && !visitors(Some(false), true)
+                && !visitors(None, false)
+        );
         let policy = retry_policy(&config);
-        assert_eq!((policy.interval_ms, policy.scan_interval_ms, policy.resends_max, policy.suspend_after_ms), (60_000, 30_000, 5, None));
+        assert_eq!(
+            (policy.interval_ms, policy.scan_interval_ms, policy.resends_max, policy.suspend_after_ms),
+            (60_000, 30_000, 5, None)
+        );
     }
 }

@@ -1,14 +1,15 @@
-//! Creates and removes conversations (the entries in a user's list of chats). The owner of a channel does this after changes of member lists, and
-//! with the first message.
+//! Creates and removes conversations (the entries in a user's list of chats). The owner of a channel does this after
+//! changes of member lists, and with the first message.
 //!
-//! [`rules`] decides which conversations change. [`pending_updates`] applies changes of lists one after the other, each with the conversations that follow
-//! from it. [`rebuild`] creates those that are missing in data of older versions. [`cluster`] is the part of the cluster API that they use.
+//! [`rules`] decides which conversations change. [`pending_updates`] applies changes of lists one after the other, each
+//! with the conversations that follow from it. [`rebuild`] creates those that are missing in data of older versions.
+//! [`cluster`] is the part of the cluster API that they use.
 //!
 //! Invariants
-//! - A change of a list is stored in one batch with a record of the conversation changes that follow from it. These changes are *pending* until
-//!   they are written. So a crash loses no conversation.
-//! - Pending conversation changes of a bucket are made before its next list change, also by a new owner. So a user's join and leave are always applied
-//!   in their order.
+//! - A change of a list is stored in one batch with a record of the conversation changes that follow from it. These
+//!   changes are *pending* until they are written. So a crash loses no conversation.
+//! - Pending conversation changes of a bucket are made before its next list change, also by a new owner. So a user's
+//!   join and leave are always applied in their order.
 //!
 //! Deliberately absent: conversations that users change themselves, by reading or deleting. The api writes these.
 

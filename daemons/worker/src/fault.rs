@@ -1,7 +1,8 @@
-//! Fault injection for storm tests. A payload with certain bytes aborts the process. A fixed bug can be enabled again, to prove that the tests
-//! would find it. Off unless the configuration's `mode` is `test`.
+//! Fault injection for storm tests. A payload with certain bytes aborts the process. A fixed bug can be enabled again,
+//! to prove that the tests would find it. Off unless the configuration's `mode` is `test`.
 
-/// Environment variable with the bytes that abort a pool: `<pool>:<bytes>`, as in `channel:die-now`. Several pools are separated by commas.
+/// Environment variable with the bytes that abort a pool: `<pool>:<bytes>`, as in `channel:die-now`. Several pools are
+/// separated by commas.
 pub const ABORT_PAYLOAD_ENV: &str = "WK_FAULT_ABORT_PAYLOAD";
 
 /// Environment variable with the name of a [`Bug`] to enable again.
@@ -12,8 +13,8 @@ pub const BUG_ENV: &str = "WK_FAULT_BUG";
 pub enum Bug {
     /// `early-settlement`: a push worker settles a Deliver when it receives it, not when the gateways have its RECVs.
     EarlySettlement,
-    /// `no-fence`: a channel worker reads the journal without taking the buckets over first. Appends from before its restart may then be stored
-    /// later.
+    /// `no-fence`: a channel worker reads the journal without taking the buckets over first. Appends from before its
+    /// restart may then be stored later.
     NoFence,
     /// `no-cursor`: a channel worker starts at the end of the journal, not at the stored cursors.
     NoCursor,
@@ -48,7 +49,8 @@ pub struct Fault {
 impl Fault {
     /// Parses the value of [`ABORT_PAYLOAD_ENV`] for `pool`.
     pub fn parse(value: Option<&str>, pool: wk_types::Pool) -> Self {
-        let mut entries = value.into_iter().flat_map(|entries| entries.split(',')).filter_map(|entry| entry.split_once(':'));
+        let mut entries =
+            value.into_iter().flat_map(|entries| entries.split(',')).filter_map(|entry| entry.split_once(':'));
         let trigger = entries.find(|(name, bytes)| *name == pool.name() && !bytes.is_empty());
         Self { trigger: trigger.map(|(_, bytes)| bytes.as_bytes().into()) }
     }
@@ -85,6 +87,10 @@ mod tests {
         assert!(!Fault::parse(None, Pool::Push).matches(b"boom"));
         assert!(!Fault::parse(Some("push:"), Pool::Push).matches(b"x"));
         let for_pool = |pool| Fault::parse(Some("user:a,push:b"), pool);
-        assert!(for_pool(Pool::User).matches(b"a") && for_pool(Pool::Push).matches(b"b") && !for_pool(Pool::Push).matches(b"a"));
+        assert!(
+            for_pool(Pool::User).matches(b"a")
+                && for_pool(Pool::Push).matches(b"b")
+                && !for_pool(Pool::Push).matches(b"a")
+        );
     }
 }

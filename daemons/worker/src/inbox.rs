@@ -1,7 +1,7 @@
 //! Inbox of a pool: one queue for items of the links, for control calls, and for results.
 //!
-//! Everything runs on one thread, so nobody waits for the lock. The send windows of the senders bound the queue: a sender keeps every item until
-//! it is settled.
+//! Everything runs on one thread, so nobody waits for the lock. The send windows of the senders bound the queue: a
+//! sender keeps every item until it is settled.
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;

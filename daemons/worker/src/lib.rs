@@ -1,16 +1,18 @@
-//! Workers of the event pools `user`, `channel` and `push`. One program runs them all; each pool has a folder with the same modules.
+//! Workers of the event pools `user`, `channel` and `push`. One program runs them all; each pool has a folder with the
+//! same modules.
 //!
 //! # Structure
 //! - **In**: links ([`wk_link::LinkServer`]) and control calls ([`rpc`]) put events into a pool's [`inbox`].
-//! - **Decide**: [`user::handler`], [`channel::handler`], [`push::handler`] are pure: no sockets, clocks or randomness (key agreement excepted).
-//! - **Out**: the `output` module of a pool sends items and settles received ones. Calls to the cluster are futures of the pool's one task
-//!   ([`pool`]).
+//! - **Decide**: [`user::handler`], [`channel::handler`], [`push::handler`] are pure: no sockets, clocks or randomness
+//!   (key agreement excepted).
+//! - **Out**: the `output` module of a pool sends items and settles received ones. Calls to the cluster are futures of
+//!   the pool's one task ([`pool`]).
 //!
 //! # Invariants
-//! - One task per pool takes everything from the inbox, decides, and sends one lookup and one append request for all of it. There is no task,
-//!   lock or timer per message.
-//! - An item is *settled* (confirmed to its sender as done) only when its outcome would survive a crash of this process. Unsettled items are replayed
-//!   after a restart.
+//! - One task per pool takes everything from the inbox, decides, and sends one lookup and one append request for all of
+//!   it. There is no task, lock or timer per message.
+//! - An item is *settled* (confirmed to its sender as done) only when its outcome would survive a crash of this
+//!   process. Unsettled items are replayed after a restart.
 //! - All state can be rebuilt: sessions come from the gateways, rows and log from the cluster.
 //!
 //! # Deliberately absent

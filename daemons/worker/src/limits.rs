@@ -6,11 +6,11 @@ use wk_types::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX, SEND_DEADLINE};
 
 /// Maximum number of cached rows of each kind (info, device, visitor) in a user worker.
 pub const USER_ROWS_MAX: usize = 200_000;
-/// Maximum number of CONNECTs and SENDs that wait in a user worker until the gateways have reported their sessions. Further ones are refused with
-/// reason 15.
+/// Maximum number of CONNECTs and SENDs that wait in a user worker until the gateways have reported their sessions.
+/// Further ones are refused with reason 15.
 pub const PARKED_MAX: usize = 65_536;
-/// Outdated entries allowed in the file of reported connections ([`crate::user::online_file`]). It is rewritten when it has more changes than this
-/// number plus twice the open connections.
+/// Outdated entries allowed in the file of reported connections ([`crate::user::online_file`]). It is rewritten when it
+/// has more changes than this number plus twice the open connections.
 pub const ONLINE_FILE_STALE_MAX: usize = 4_096;
 /// Refused logins that a user worker remembers.
 pub const REFUSED_LOGINS_MAX: usize = 1024;
@@ -22,7 +22,8 @@ pub const LOOKUP_QUERIES_MAX: usize = 4096;
 pub const PROPOSE_COMMANDS_MAX: usize = 2048;
 /// Delay before pending conversation changes are retried.
 pub const PENDING_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Interval at which a worker asks the cluster for pending conversation changes of its buckets. The cluster adds some when temporary channels expire.
+/// Interval at which a worker asks the cluster for pending conversation changes of its buckets. The cluster adds some
+/// when temporary channels expire.
 pub const PENDING_POLL_INTERVAL: Duration = Duration::from_secs(3600);
 /// Delay after the start of a worker before it looks for missing conversations, because a start has more urgent work.
 pub const REBUILD_START_DELAY: Duration = Duration::from_secs(2);
@@ -44,44 +45,51 @@ pub const SENDERS_PER_CHANNEL_MAX: usize = 4096;
 pub const EDIT_NOTICE_ID_MEMBERS_MAX: usize = 1_000;
 /// Hook requests in flight for the messages of one channel.
 pub const HOOK_REQUESTS_MAX: usize = 64;
-/// Time that the worker waits for the api beyond the timeout of a hook, because the api may have to start again. Unit: ms.
+/// Time that the worker waits for the api beyond the timeout of a hook, because the api may have to start again. Unit:
+/// ms.
 pub const HOOK_GRACE_MS: u64 = 1_000;
 /// Time limit for a response of the plugin host. After it, the message is refused. Unit: ms.
 pub const PLUGIN_TIMEOUT_MS: u64 = 3_000;
-/// Time that a move of buckets waits for hooks and for rows of the backend. It is shorter than the 2 s after which a move is cancelled, and longer
-/// than the default timeout of a hook. Unit: ms.
+/// Time that a move of buckets waits for hooks and for rows of the backend. It is shorter than the 2 s after which a
+/// move is cancelled, and longer than the default timeout of a hook. Unit: ms.
 pub const MOVE_HOOK_TIMEOUT_MS: u64 = 1_200;
-/// Shortest timeout of a hook during a move, even if the request was sent late because the hook before it did not respond. Unit: ms.
+/// Shortest timeout of a hook during a move, even if the request was sent late because the hook before it did not
+/// respond. Unit: ms.
 pub const MOVE_HOOK_TIMEOUT_MIN_MS: u64 = 300;
-/// Time that a new worker waits for the plugin host. The host reports as soon as it has reached the worker: after some ms, later on a busy
-/// machine. A host of the first release never reports. Unit: ms.
+/// Time that a new worker waits for the plugin host. The host reports as soon as it has reached the worker: after some
+/// ms, later on a busy machine. A host of the first release never reports. Unit: ms.
 pub const PLUGIN_HOST_TIMEOUT_MS: u64 = 2_000;
-/// A message from a backend may overtake messages that wait for a hook, if it is among this many messages at the front of the channel's queue.
+/// A message from a backend may overtake messages that wait for a hook, if it is among this many messages at the front
+/// of the channel's queue.
 pub const OVERTAKE_DEPTH_MAX: usize = 1_024;
 /// Time after which stored rows of the backend are requested again. Source: `docs/protocol/webhooks.md` §6. Unit: ms.
 pub const PULL_REFRESH_MS: u64 = 600_000;
-/// Time until the next request if the backend does not know the channel. It may be about to create the channel. Unit: ms.
+/// Time until the next request if the backend does not know the channel. It may be about to create the channel. Unit:
+/// ms.
 pub const PULL_NOT_FOUND_TTL_MS: u64 = 10_000;
 /// Time until the next request after a failure. Until then, messages of a channel without rows are refused. Unit: ms.
 pub const PULL_RETRY_DELAY_MS: u64 = 1_000;
 /// Time limit for the api to fetch rows of the backend. After it, the request counts as failed. Unit: ms.
 pub const PULL_TIMEOUT_MS: u64 = 4_000;
-/// Append requests in flight between a channel worker and the cluster. While one is being written, the next one gathers messages.
+/// Append requests in flight between a channel worker and the cluster. While one is being written, the next one gathers
+/// messages.
 pub const APPENDS_IN_FLIGHT: usize = 2;
 /// Message bytes in one append request; one channel batch alone may be larger. Unit: bytes.
 pub const APPEND_BYTES_MAX: usize = 4 << 20;
 /// Messages in one append request.
 pub const APPEND_MESSAGES_MAX: usize = 8192;
-/// First backoff before an append with an unknown outcome is retried. It doubles up to [`APPEND_RETRY_MAX_MS`]. Unit: ms.
+/// First backoff before an append with an unknown outcome is retried. It doubles up to [`APPEND_RETRY_MAX_MS`]. Unit:
+/// ms.
 pub const APPEND_RETRY_MIN_MS: u64 = 20;
 /// Longest backoff between attempts of an append. Unit: ms.
 pub const APPEND_RETRY_MAX_MS: u64 = 500;
 /// Time limit for one attempt of an append. After it, the outcome counts as unknown.
 pub const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time that the response to a first message between two users waits for their conversations. After it, the conversations follow later.
+/// Time that the response to a first message between two users waits for their conversations. After it, the
+/// conversations follow later.
 pub const CONVERSATIONS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Requests in flight that create conversations for first messages. When many channels are new at once, more requests would slow each other down
-/// until all time out and are repeated.
+/// Requests in flight that create conversations for first messages. When many channels are new at once, more requests
+/// would slow each other down until all time out and are repeated.
 pub const CONVERSATIONS_IN_FLIGHT: usize = 4;
 /// Channels in one request that creates conversations for first messages.
 pub const CONVERSATION_BATCH_MAX: usize = 256;
@@ -99,18 +107,20 @@ pub const UNDISTRIBUTED_BYTES_MAX: usize = 64 << 20;
 pub const JOURNAL_PAGE_ENTRIES: u32 = 256;
 /// Journals read at the same time while buckets are opened.
 pub const JOURNAL_READS_IN_FLIGHT: usize = 16;
-/// Interval at which cursors are saved. After a crash, everything that was delivered since the last save is delivered again. With an interval of one
-/// second, these duplicates kept clients busy for longer than the outage lasted.
+/// Interval at which cursors are saved. After a crash, everything that was delivered since the last save is delivered
+/// again. With an interval of one second, these duplicates kept clients busy for longer than the outage lasted.
 pub const CURSOR_SAVE_INTERVAL: Duration = Duration::from_millis(250);
-/// Journal entries by which the cursor of an idle bucket may lag behind its group. Beyond this, the cursor is advanced, so that the journal can be
-/// trimmed.
+/// Journal entries by which the cursor of an idle bucket may lag behind its group. Beyond this, the cursor is advanced,
+/// so that the journal can be trimmed.
 pub const CURSOR_LAG_MAX: u64 = 1000;
 /// Interval at which the list of system accounts is read again.
 pub const SYSTEM_UIDS_TTL: Duration = Duration::from_secs(10);
 
-/// Streams in memory. Above it, the least recently used ones are dropped if they are saved. If none can be dropped, new streams are refused.
+/// Streams in memory. Above it, the least recently used ones are dropped if they are saved. If none can be dropped, new
+/// streams are refused.
 pub const STREAMS_MAX: usize = 50_000;
-/// Bytes of stream texts in memory. Above it, the less recently used half of the streams is dropped, except unsaved ones. Unit: bytes.
+/// Bytes of stream texts in memory. Above it, the less recently used half of the streams is dropped, except unsaved
+/// ones. Unit: bytes.
 pub const STREAM_TEXTS_BYTES_MAX: usize = 256 << 20;
 /// Time without events after which a stream is dropped from memory. The stream itself stays open.
 pub const STREAM_IDLE_TTL: Duration = Duration::from_secs(600);
@@ -130,7 +140,8 @@ pub const STREAMS_PER_SAVE_MAX: usize = 512;
 pub const STREAM_SAVE_BYTES_MAX: usize = 1 << 20;
 /// Save requests in flight between a channel worker and the cluster.
 pub const STREAM_SAVES_IN_FLIGHT: usize = 2;
-/// Number of ended streams whose texts are written into their messages at the same time. Further ones wait, but do not delay other streams.
+/// Number of ended streams whose texts are written into their messages at the same time. Further ones wait, but do not
+/// delay other streams.
 pub const STREAM_ENDINGS_IN_FLIGHT: usize = 32;
 
 /// Message ids remembered per connection, to drop repeated deliveries.
@@ -139,19 +150,21 @@ pub const RECENT_IDS_MAX: usize = 32;
 pub const SENT_COMMANDS_MAX: usize = 32;
 /// Time for which confirmations of commands are batched before they are written. Unit: ms.
 pub const COMMAND_ACK_BATCH_MS: u64 = 1_000;
-/// Maximum number of confirmed positions in a batch, one for each user and command log. Above it, a confirmation is not recorded, and the user gets the
-/// command again.
+/// Maximum number of confirmed positions in a batch, one for each user and command log. Above it, a confirmation is not
+/// recorded, and the user gets the command again.
 pub const COMMAND_ACKS_MAX: usize = 65_536;
-/// After encoding this many bytes of RECVs, the push pool yields, so that other tasks such as health checks can run. Unit: bytes.
+/// After encoding this many bytes of RECVs, the push pool yields, so that other tasks such as health checks can run.
+/// Unit: bytes.
 pub const YIELD_AFTER_BYTES: u64 = 1 << 18;
-/// Maximum output that one item causes in a gateway: the size of the frame times the number of connections. A larger item is split, so that the
-/// gateway can do other work in between. Unit: bytes.
+/// Maximum output that one item causes in a gateway: the size of the frame times the number of connections. A larger
+/// item is split, so that the gateway can do other work in between. Unit: bytes.
 pub const FAN_OUT_ITEM_BYTES_MAX: usize = 1 << 18;
-/// Bytes of items that wait for one gateway of this node. Above it, a push worker sends it no more messages. The limit is low, because each item can
-/// be for a thousand clients. It must reach them long before the resend timeout, and before they count as offline. Unit: bytes.
+/// Bytes of items that wait for one gateway of this node. Above it, a push worker sends it no more messages. The limit
+/// is low, because each item can be for a thousand clients. It must reach them long before the resend timeout, and
+/// before they count as offline. Unit: bytes.
 pub const GATEWAY_QUEUE_BYTES_MAX: usize = 4 << 20;
-/// Bytes of messages that are buffered for gateways of other nodes whose links are full. Below this limit, delivery to other clients continues. Unit:
-/// bytes.
+/// Bytes of messages that are buffered for gateways of other nodes whose links are full. Below this limit, delivery to
+/// other clients continues. Unit: bytes.
 pub const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// Frames per connection that wait for their RECVACK. Above it, a new frame replaces the oldest one.
 pub const RETRY_FRAMES_MAX: usize = 256;
@@ -159,12 +172,14 @@ pub const RETRY_FRAMES_MAX: usize = 256;
 pub const RESEND_MESSAGES_MAX: usize = 128;
 /// Bytes of the frames per connection that wait for their RECVACK. Unit: bytes.
 pub const RETRY_BYTES_MAX: usize = 512 << 10;
-/// Time for a user to reconnect after the user's last connection of level master has ended. After it, the backend is notified of messages without a
-/// RECVACK. Unit: ms.
+/// Time for a user to reconnect after the user's last connection of level master has ended. After it, the backend is
+/// notified of messages without a RECVACK. Unit: ms.
 pub const RECONNECT_GRACE_MS: u64 = 5_000;
-/// Longest period of the search for suspended apps. With a short `webhook.offlineAfter`, the period is a fifth of that time. Unit: ms.
+/// Longest period of the search for suspended apps. With a short `webhook.offlineAfter`, the period is a fifth of that
+/// time. Unit: ms.
 pub const SUSPEND_SCAN_INTERVAL_MS: u64 = 2_000;
-/// Bytes of messages that are kept while their users may reconnect ([`RECONNECT_GRACE_MS`]). Above it, the backend is notified of them at once. Unit: bytes.
+/// Bytes of messages that are kept while their users may reconnect ([`RECONNECT_GRACE_MS`]). Above it, the backend is
+/// notified of them at once. Unit: bytes.
 pub const MISSED_BYTES_MAX: usize = 64 << 20;
 
 /// Time for the api to settle a notice for the backend. After it, the worker stores the notice itself. Unit: ms.
@@ -174,13 +189,19 @@ pub const NOTICE_SPOOL_QUEUE_MAX: usize = 65_536;
 /// Time limit for storing notices. No delivery waits longer for a backend.
 pub const NOTICE_SPOOL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Period of the coarse clock of every pool, for deadlines, retries and expiry. It never delays a message that can be processed.
+/// Period of the coarse clock of every pool, for deadlines, retries and expiry. It never delays a message that can be
+/// processed.
 pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Longest time that a stopping pool waits for work in progress.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time that a stopping worker gives senders to read the outcome of their last items. They run on the same node and normally need far less.
+/// Time that a stopping worker gives senders to read the outcome of their last items. They run on the same node and
+/// normally need far less.
 pub const LINK_CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-const _: () = assert!(APPEND_BYTES_MAX >= PAYLOAD_BYTES_MAX, "a request holds at least one message of the largest size");
+const _: () =
+    assert!(APPEND_BYTES_MAX >= PAYLOAD_BYTES_MAX, "a request holds at least one message of the largest size");
 const _: () = assert!(RETRY_BYTES_MAX >= BATCH_BYTES_MAX, "retry memory of a connection is not smaller than a batch");
-const _: () = assert!(APPEND_TIMEOUT.as_millis() < SEND_DEADLINE.as_millis(), "a second attempt fits into the deadline of a send");
+const _: () = assert!(
+    APPEND_TIMEOUT.as_millis() < SEND_DEADLINE.as_millis(),
+    "a second attempt fits into the deadline of a send"
+);

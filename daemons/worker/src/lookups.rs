@@ -1,4 +1,5 @@
-//! Batched queries to the cluster. The queries from one round of the event loop are sent in one request. Failed queries are retried.
+//! Batched queries to the cluster. The queries from one round of the event loop are sent in one request. Failed queries
+//! are retried.
 
 use slab::Slab;
 use wk_proto::cluster::v1 as pb;
@@ -50,7 +51,8 @@ impl<A> Lookups<A> {
         Some((self.in_flight.insert(queued), queries))
     }
 
-    /// Returns the queries of a request with their responses. `None` if the id is unknown, or if the whole request failed and will be retried.
+    /// Returns the queries of a request with their responses. `None` if the id is unknown, or if the whole request
+    /// failed and will be retried.
     pub fn complete(
         &mut self,
         request_id: usize,
@@ -99,7 +101,8 @@ mod tests {
         assert!(lookups.complete(request_id, None).is_none() && lookups.has_outstanding());
         lookups.requeue_failed(|context| *context += 10);
         let (request_id, _) = lookups.next_request(9).expect("all three");
-        let responses = lookups.complete(request_id, Some(vec![pb::Answer::default(); 3])).expect("as many as were asked");
+        let responses =
+            lookups.complete(request_id, Some(vec![pb::Answer::default(); 3])).expect("as many as were asked");
         assert_eq!(responses.map(|((context, _), _)| context).collect::<Vec<_>>(), [3, 11, 12]);
         assert!(!lookups.has_outstanding() && lookups.next_request(9).is_none());
     }

@@ -1,4 +1,5 @@
-//! All metric names of this daemon. Decisions count in plain integers; the task of each pool copies them to the counters with each tick.
+//! All metric names of this daemon. Decisions count in plain integers; the task of each pool copies them to the
+//! counters with each tick.
 
 use wk_telemetry::{CounterVec, IntCounter, IntGauge, Metrics};
 
@@ -41,18 +42,40 @@ pub struct UserMetrics {
 impl UserMetrics {
     pub fn register(registry: &Metrics) -> Self {
         Self {
-            items: registry.counter("wk_worker_user_items_total", "Items received from gateways: logins, SENDs, ends of connections."),
+            items: registry.counter(
+                "wk_worker_user_items_total",
+                "Items received from gateways: logins, SENDs, ends of connections.",
+            ),
             lookups: registry.counter("wk_worker_user_lookups_total", "Requests to the cluster for rows of users."),
-            poisoned: registry.counter("wk_worker_user_poisoned_total", "Items refused because they crashed two processes. Must stay 0."),
-            logins: registry.counter_vec("wk_worker_user_logins_total", "Logins answered, by result.", "result", &["ok", "refused"]),
-            kicks: registry.counter("wk_worker_user_kicks_total", "Connections kicked by another login or by a backend."),
-            refused_sends: registry
-                .counter("wk_worker_user_refused_sends_total", "SENDs refused before the worker of their channel saw them."),
-            rate_limited: registry
-                .counter("wk_worker_user_floods_total", "SENDs refused because their user exceeded limits.messagesPerSecond."),
+            poisoned: registry.counter(
+                "wk_worker_user_poisoned_total",
+                "Items refused because they crashed two processes. Must stay 0.",
+            ),
+            logins: registry.counter_vec(
+                "wk_worker_user_logins_total",
+                "Logins answered, by result.",
+                "result",
+                &["ok", "refused"],
+            ),
+            kicks: registry
+                .counter("wk_worker_user_kicks_total", "Connections kicked by another login or by a backend."),
+            refused_sends: registry.counter(
+                "wk_worker_user_refused_sends_total",
+                "SENDs refused before the worker of their channel saw them.",
+            ),
+            rate_limited: registry.counter(
+                "wk_worker_user_floods_total",
+                "SENDs refused because their user exceeded limits.messagesPerSecond.",
+            ),
             malformed: registry.counter("wk_worker_user_broken_total", "Items that could not be read. Must stay 0."),
-            unsettled: registry.gauge("wk_worker_user_unsettled_items", "Items that were received and whose outcome is not durable yet."),
-            waiting: registry.gauge("wk_worker_user_waiting_items", "Items that wait for rows of the cluster or sessions of a gateway."),
+            unsettled: registry.gauge(
+                "wk_worker_user_unsettled_items",
+                "Items that were received and whose outcome is not durable yet.",
+            ),
+            waiting: registry.gauge(
+                "wk_worker_user_waiting_items",
+                "Items that wait for rows of the cluster or sessions of a gateway.",
+            ),
             rows: registry.gauge("wk_worker_user_rows", "Rows of users in memory."),
             send_packets: registry.counter("app_send_packet_count_total", "SENDs of clients, refused ones too."),
             send_bytes: registry.counter("app_send_packet_bytes_total", "Payloads of these SENDs. Unit: bytes."),
@@ -109,32 +132,58 @@ impl ChannelMetrics {
     pub fn register(registry: &Metrics) -> Self {
         let results = ["received", "stored", "duplicate", "refused", "late"];
         Self {
-            items: registry.counter("wk_worker_channel_items_total", "Items received: messages, events of streams, answers."),
-            poisoned: registry
-                .counter("wk_worker_channel_poisoned_total", "Items refused because they crashed two processes. Must stay 0."),
-            messages: registry.counter_vec("wk_worker_channel_messages_total", "Messages, by outcome.", "result", &results),
+            items: registry
+                .counter("wk_worker_channel_items_total", "Items received: messages, events of streams, answers."),
+            poisoned: registry.counter(
+                "wk_worker_channel_poisoned_total",
+                "Items refused because they crashed two processes. Must stay 0.",
+            ),
+            messages: registry.counter_vec(
+                "wk_worker_channel_messages_total",
+                "Messages, by outcome.",
+                "result",
+                &results,
+            ),
             appends: registry.counter("wk_worker_channel_appends_total", "Requests to the cluster to store messages."),
-            append_retries: registry
-                .counter("wk_worker_channel_append_retries_total", "Batches sent to the cluster again after a failed append."),
-            delivers: registry
-                .counter("wk_worker_channel_delivers_total", "Messages sent to push workers, each with up to 1,000 receivers."),
+            append_retries: registry.counter(
+                "wk_worker_channel_append_retries_total",
+                "Batches sent to the cluster again after a failed append.",
+            ),
+            delivers: registry.counter(
+                "wk_worker_channel_delivers_total",
+                "Messages sent to push workers, each with up to 1,000 receivers.",
+            ),
             tags: registry.counter("wk_worker_channel_tags_total", "Lists of receivers that were made."),
             queries: registry.counter("wk_worker_channel_queries_total", "Queries to the cluster for rows and lists."),
-            replayed: registry.counter("wk_worker_channel_replayed_total", "Messages distributed from the log after a start or a move."),
-            hook_requests: registry.counter("wk_worker_channel_questions_total", "Messages about which a hook or plugins were asked."),
-            hook_timeouts: registry
-                .counter("wk_worker_channel_unanswered_questions_total", "Messages about which api or plugin host did not answer in time."),
+            replayed: registry.counter(
+                "wk_worker_channel_replayed_total",
+                "Messages distributed from the log after a start or a move.",
+            ),
+            hook_requests: registry
+                .counter("wk_worker_channel_questions_total", "Messages about which a hook or plugins were asked."),
+            hook_timeouts: registry.counter(
+                "wk_worker_channel_unanswered_questions_total",
+                "Messages about which api or plugin host did not answer in time.",
+            ),
             malformed: registry.counter("wk_worker_channel_broken_total", "Items that could not be read. Must stay 0."),
-            unsettled: registry
-                .gauge("wk_worker_channel_unsettled_items", "Items that were received and whose outcome is not durable yet."),
+            unsettled: registry.gauge(
+                "wk_worker_channel_unsettled_items",
+                "Items that were received and whose outcome is not durable yet.",
+            ),
             channels: registry.gauge("wk_worker_channel_channels", "Channels in memory."),
-            delivering: registry.gauge("wk_worker_channel_distributing", "Messages that push workers have and have not delivered yet."),
-            undistributed: registry.gauge("wk_worker_channel_undistributed_bytes", "Bytes of messages that wait for distribution."),
-            streams: registry.gauge("wk_worker_channel_streams", "Messages in memory whose text still grows by events."),
+            delivering: registry
+                .gauge("wk_worker_channel_distributing", "Messages that push workers have and have not delivered yet."),
+            undistributed: registry
+                .gauge("wk_worker_channel_undistributed_bytes", "Bytes of messages that wait for distribution."),
+            streams: registry
+                .gauge("wk_worker_channel_streams", "Messages in memory whose text still grows by events."),
             stream_events: registry.counter("wk_worker_channel_stream_events_total", "Events of streams received."),
-            stream_saves: registry.counter("wk_worker_channel_stream_saves_total", "Requests to the cluster that saved streams."),
-            stream_conflicts: registry
-                .counter("wk_worker_channel_stream_conflicts_total", "Saves of streams refused: another owner had saved first."),
+            stream_saves: registry
+                .counter("wk_worker_channel_stream_saves_total", "Requests to the cluster that saved streams."),
+            stream_conflicts: registry.counter(
+                "wk_worker_channel_stream_conflicts_total",
+                "Saves of streams refused: another owner had saved first.",
+            ),
         }
     }
 
@@ -145,7 +194,9 @@ impl ChannelMetrics {
         advance_to(&self.stream_saves, stream_counts.saves);
         advance_to(&self.stream_conflicts, stream_counts.conflicts);
         let counts = channels.counts();
-        for (index, total) in [counts.received, counts.stored, counts.duplicates, counts.refused, counts.expired].into_iter().enumerate() {
+        for (index, total) in
+            [counts.received, counts.stored, counts.duplicates, counts.refused, counts.expired].into_iter().enumerate()
+        {
             advance_to(self.messages.at(index), total);
         }
         advance_to(&self.appends, counts.appends);
@@ -197,21 +248,35 @@ const RECVACK_BYTES: u64 = 14;
 impl PushMetrics {
     pub fn register(registry: &Metrics) -> Self {
         Self {
-            items: registry.counter("wk_worker_push_items_total", "Items received: messages with their receivers, receipts, sessions."),
-            poisoned: registry.counter("wk_worker_push_poisoned_total", "Frames dropped because they crashed two gateways. Must stay 0."),
-            delivers: registry.counter("wk_worker_push_delivers_total", "Messages received, each with up to 1,000 receivers."),
+            items: registry.counter(
+                "wk_worker_push_items_total",
+                "Items received: messages with their receivers, receipts, sessions.",
+            ),
+            poisoned: registry.counter(
+                "wk_worker_push_poisoned_total",
+                "Frames dropped because they crashed two gateways. Must stay 0.",
+            ),
+            delivers: registry
+                .counter("wk_worker_push_delivers_total", "Messages received, each with up to 1,000 receivers."),
             resends: registry.counter("wk_worker_push_resends_total", "RECVs sent again because no RECVACK came."),
-            abandoned: registry.counter("wk_worker_push_given_up_total", "RECVs given up because no RECVACK ever came."),
+            abandoned: registry
+                .counter("wk_worker_push_given_up_total", "RECVs given up because no RECVACK ever came."),
             unmatched_acks: registry.counter(
                 "wk_worker_push_misnamed_recvacks_total",
                 "RECVACKs that matched no unacknowledged message: the client changes ids, or acknowledges twice.",
             ),
-            plugin_drops: registry.counter("wk_worker_push_untold_total", "Messages that the plugins of their receivers did not get."),
+            plugin_drops: registry
+                .counter("wk_worker_push_untold_total", "Messages that the plugins of their receivers did not get."),
             missed: registry.counter(
                 "wk_worker_push_missed_total",
                 "Messages without a RECVACK when a user's last master device disconnected or was suspended.",
             ),
-            skipped: registry.counter_vec("wk_worker_push_skipped_total", "RECVs not sent.", "reason", &["duplicate", "unsendable"]),
+            skipped: registry.counter_vec(
+                "wk_worker_push_skipped_total",
+                "RECVs not sent.",
+                "reason",
+                &["duplicate", "unsendable"],
+            ),
             receivers: registry.counter_vec(
                 "wk_worker_push_receivers_total",
                 "Receivers by how they were connected.",
@@ -219,11 +284,17 @@ impl PushMetrics {
                 &["offline", "online_slave", "online_master"],
             ),
             malformed: registry.counter("wk_worker_push_broken_total", "Items that could not be read. Must stay 0."),
-            unsettled: registry.gauge("wk_worker_push_unsettled_items", "Items that were received and whose outcome is not durable yet."),
-            waiting: registry.gauge("wk_worker_push_waiting_delivers", "Messages that wait for sessions of a gateway, or for room."),
-            connections: registry.gauge("wk_worker_push_connections", "Connections of the users that this worker owns."),
+            unsettled: registry.gauge(
+                "wk_worker_push_unsettled_items",
+                "Items that were received and whose outcome is not durable yet.",
+            ),
+            waiting: registry
+                .gauge("wk_worker_push_waiting_delivers", "Messages that wait for sessions of a gateway, or for room."),
+            connections: registry
+                .gauge("wk_worker_push_connections", "Connections of the users that this worker owns."),
             unacked: registry.gauge("wk_worker_push_unacked_frames", "RECVs that wait for a RECVACK."),
-            events: registry.counter("wk_worker_push_events_total", "EVENT frames sent, such as pieces of streamed text."),
+            events: registry
+                .counter("wk_worker_push_events_total", "EVENT frames sent, such as pieces of streamed text."),
             recv_packets: registry.counter("app_recv_packet_count_total", "RECVs sent: messages to clients."),
             recv_bytes: registry.counter("app_recv_packet_bytes_total", "Bytes of RECVs sent. Unit: bytes."),
             recvacks: registry.counter("app_recvack_packet_count_total", "RECVACKs of clients."),

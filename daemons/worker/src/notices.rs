@@ -1,7 +1,8 @@
 //! Sends webhook events (*notices*) to the api of this node, which passes them on to the backend.
 //!
-//! The api settles a notice when the backend has it, or when it is stored. If the api is down or stuck and has not settled a notice after one second,
-//! the worker stores it itself. If the event type must stay in order, later notices are stored too, until all earlier ones are stored.
+//! The api settles a notice when the backend has it, or when it is stored. If the api is down or stuck and has not
+//! settled a notice after one second, the worker stores it itself. If the event type must stay in order, later notices
+//! are stored too, until all earlier ones are stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -71,9 +72,15 @@ impl std::fmt::Debug for NoticeSender {
 }
 
 impl NoticeSender {
-    /// Returns the sender for notices of `event`, and a task that stores notices in the `spools`, one for each webhook endpoint. The task ends when
-    /// the sender is dropped. `api` must be started already. `on_done` is called with the tokens of the notices that this task has finished.
-    pub fn new(api: LinkSet, event: &str, spools: Vec<Spool>, on_done: OnDone) -> (Self, impl Future<Output = ()> + Send + 'static) {
+    /// Returns the sender for notices of `event`, and a task that stores notices in the `spools`, one for each webhook
+    /// endpoint. The task ends when the sender is dropped. `api` must be started already. `on_done` is called with the
+    /// tokens of the notices that this task has finished.
+    pub fn new(
+        api: LinkSet,
+        event: &str,
+        spools: Vec<Spool>,
+        on_done: OnDone,
+    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (write_spools, spool_rx) = mpsc::channel(NOTICE_SPOOL_QUEUE_MAX);
         let spool_state = Arc::new(SpoolState::default());
         let ordered = event == USER_ONLINE_STATUS;
@@ -84,10 +91,15 @@ impl NoticeSender {
     /// Time of the newest notice in the spool, to be reported with the next notice; 0: nothing to report.
     #[must_use]
     pub fn take_last_spooled_ms(&self) -> u64 {
-        if self.spool_state.queued.load(Ordering::Acquire) > 0 { 0 } else { self.spool_state.newest_ms.swap(0, Ordering::AcqRel) }
+        if self.spool_state.queued.load(Ordering::Acquire) > 0 {
+            0
+        } else {
+            self.spool_state.newest_ms.swap(0, Ordering::AcqRel)
+        }
     }
 
-    /// Sends a notice. `token` is returned when the notice would survive a crash of every process; 0 if nothing waits for it.
+    /// Sends a notice. `token` is returned when the notice would survive a crash of every process; 0 if nothing waits
+    /// for it.
     pub fn send(&mut self, kind: Kind, body: Bytes, token: u64, now_ms: u64) {
         let notice = Notice { item: (kind, body.clone()), token };
         if self.ordered && self.spool_state.queued.load(Ordering::Acquire) > 0 {
@@ -128,26 +140,38 @@ impl NoticeSender {
 
 fn log_lost(notices: usize, reason: &str) {
     if let Some(suppressed) = FAILURE_LOG.check() {
-        tracing::error!(notices, reason, suppressed, "webhook events are lost: neither the api nor the cluster accepts them");
+        tracing::error!(
+            notices,
+            reason,
+            suppressed,
+            "webhook events are lost: neither the api nor the cluster accepts them"
+        );
     }
 }
 
-/// True for an error that a retry cannot fix, such as a full disk, or a cluster that does not support a spool yet. The notices are then dropped, so
-/// that later ones do not wait.
+/// True for an error that a retry cannot fix, such as a full disk, or a cluster that does not support a spool yet. The
+/// notices are then dropped, so that later ones do not wait.
 fn is_permanent(err: &CallError) -> bool {
     !err.is_retryable()
 }
 
-/// Stores notices for every endpoint and returns the time of the newest row. After an error, some endpoints may have them already.
+/// Stores notices for every endpoint and returns the time of the newest row. After an error, some endpoints may have
+/// them already.
 async fn write_spools(spools: &[Spool], items: &[Item]) -> Result<u64, CallError> {
     let (rows, mut newest_ms) = (split_into_rows(items), 0);
     for spool in spools {
-        newest_ms = spool.append(&rows).await.map_err(|unwritten| unwritten.err)?.last().map_or(0, |key| key.0).max(newest_ms);
+        newest_ms =
+            spool.append(&rows).await.map_err(|unwritten| unwritten.err)?.last().map_or(0, |key| key.0).max(newest_ms);
     }
     Ok(newest_ms)
 }
 
-async fn run_spooler(spools: Vec<Spool>, mut queue: mpsc::Receiver<Notice>, spool_state: Arc<SpoolState>, on_done: OnDone) {
+async fn run_spooler(
+    spools: Vec<Spool>,
+    mut queue: mpsc::Receiver<Notice>,
+    spool_state: Arc<SpoolState>,
+    on_done: OnDone,
+) {
     while let Some(first) = queue.recv().await {
         let mut tokens = vec![first.token];
         let mut items = vec![first.item];
@@ -189,7 +213,9 @@ mod tests {
     fn only_transient_cluster_errors_are_retried() {
         let refused = |code: Code| CallError::from(Error { code: code.into(), ..Error::default() });
         assert!(
-            !is_permanent(&CallError::NotSent) && !is_permanent(&CallError::UnknownOutcome) && !is_permanent(&refused(Code::Overloaded))
+            !is_permanent(&CallError::NotSent)
+                && !is_permanent(&CallError::UnknownOutcome)
+                && !is_permanent(&refused(Code::Overloaded))
         );
         // A cluster of an earlier release rejects the command that stores notices.
         assert!(is_permanent(&refused(Code::Rejected)) && is_permanent(&refused(Code::DiskFull)));

@@ -1,5 +1,5 @@
-//! Origin of an item: its sender and its position on the link. Both fit into 64 bits, so an origin can serve as the token of the outgoing item that
-//! answers it.
+//! Origin of an item: its sender and its position on the link. Both fit into 64 bits, so an origin can serve as the
+//! token of the outgoing item that answers it.
 
 use wk_link::Position;
 use wk_link::gateways::GatewayIncarnation;
@@ -14,7 +14,8 @@ pub const PEERS_MAX: u16 = 0x7fff;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PeerId(pub u16);
 
-/// Sender and position of a received item. Never 0. The top bit is always clear, so that pools can use it to mark other tokens.
+/// Sender and position of a received item. Never 0. The top bit is always clear, so that pools can use it to mark other
+/// tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Origin(u64);
 

@@ -1,4 +1,5 @@
-//! Processes that send items to this worker. Each has an id, which is used in an [`Origin`], and a link on which its items are settled.
+//! Processes that send items to this worker. Each has an id, which is used in an [`Origin`], and a link on which its
+//! items are settled.
 
 use hashbrown::{HashMap, HashSet};
 use wk_link::{BlackBox, Peer};
@@ -25,7 +26,8 @@ impl Peers {
         Self { black_box, ..Self::default() }
     }
 
-    /// Begins to handle an item. A replayed item is recorded in the black box, in case it crashes this process. End with [`Peers::end_item`].
+    /// Begins to handle an item. A replayed item is recorded in the black box, in case it crashes this process. End
+    /// with [`Peers::end_item`].
     pub fn begin_item(&mut self, origin: Origin, replay: bool) {
         self.end_item();
         if replay {
@@ -94,7 +96,8 @@ impl Peers {
         }
     }
 
-    /// Settles an item in a way that rules out a replay after a restart, because the next process might decide differently.
+    /// Settles an item in a way that rules out a replay after a restart, because the next process might decide
+    /// differently.
     pub fn settle_no_replay(&mut self, origin: Origin) {
         if let Some(peer) = self.clear_suspect(origin) {
             peer.settle_urgently(origin.position());
@@ -106,7 +109,8 @@ impl Peers {
         self.peers.get(&origin.peer().0).map(Peer::addr)
     }
 
-    /// Settles an item that failed through a fault of this process. Its sender reports a failure to a caller that waits for it.
+    /// Settles an item that failed through a fault of this process. Its sender reports a failure to a caller that waits
+    /// for it.
     pub fn fail(&mut self, origin: Origin) {
         if let Some(peer) = self.clear_suspect(origin) {
             peer.fail(origin.position());
@@ -155,7 +159,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("temp dir");
         let last_exit = || BlackBox::open(&dir.path().join("note")).expect("a file").1;
         let crashed_at = |position| {
-            wk_link::PreviousExit::Crashed(wk_link::blackbox::ItemInProgress { sender: "gateway@1".into(), incarnation: 5, position })
+            wk_link::PreviousExit::Crashed(wk_link::blackbox::ItemInProgress {
+                sender: "gateway@1".into(),
+                incarnation: 5,
+                position,
+            })
         };
         let mut peers = Peers::new(BlackBox::open(&dir.path().join("note")).expect("a file").0);
         let sender = peers.register(&Peer::detached(InstanceName { daemon: Daemon::Gateway, slot: 1 }, 5));
@@ -165,7 +173,11 @@ mod tests {
         peers.begin_item(replayed, true);
         assert_eq!(last_exit(), crashed_at(2));
         peers.begin_item(Origin::new(sender.id, 3), false);
-        assert_eq!(last_exit(), wk_link::PreviousExit::Unknown, "the replayed item is not blamed while a later item is handled");
+        assert_eq!(
+            last_exit(),
+            wk_link::PreviousExit::Unknown,
+            "the replayed item is not blamed while a later item is handled"
+        );
         assert_eq!(last_exit(), wk_link::PreviousExit::Unknown);
         peers.resume_item(replayed);
         assert_eq!(last_exit(), crashed_at(2), "the item is noted again when it continues after a lookup");

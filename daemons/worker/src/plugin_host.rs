@@ -9,15 +9,16 @@ pub enum PluginHostState {
     /// No node table yet, so it is unknown whether a host runs.
     #[default]
     Unknown,
-    /// The host ran when this worker started. Everything that concerns plugins waits for its report until this time. Unit: monotonic ms.
+    /// The host ran when this worker started. Everything that concerns plugins waits for its report until this time.
+    /// Unit: monotonic ms.
     Waiting(u64),
     /// The host has reported, or the worker does not wait for it.
     Ready,
 }
 
 impl PluginHostState {
-    /// Updates the state from a node table. If the host starts later than the worker, the worker does not wait for it, because no plugins were active
-    /// until then.
+    /// Updates the state from a node table. If the host starts later than the worker, the worker does not wait for it,
+    /// because no plugins were active until then.
     pub fn on_table(&mut self, is_running: bool, now: Now) {
         *self = match *self {
             Self::Unknown if is_running => Self::Waiting(now.mono_ms.saturating_add(PLUGIN_HOST_TIMEOUT_MS)),

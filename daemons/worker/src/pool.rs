@@ -1,5 +1,5 @@
-//! Event loop shared by all pools. Each round waits for events, takes all of them from the inbox, lets the pool decide, and acknowledges epochs of
-//! the node table. Each pool implements [`PoolHandler`].
+//! Event loop shared by all pools. Each round waits for events, takes all of them from the inbox, lets the pool decide,
+//! and acknowledges epochs of the node table. Each pool implements [`PoolHandler`].
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -96,8 +96,8 @@ pub struct PoolTask<P: PoolHandler> {
 }
 
 impl<P: PoolHandler> PoolTask<P> {
-    /// Runs until `stop`, then drains: waits until the work in progress is done, at most [`DRAIN_TIMEOUT`]. Items that are not done by then stay
-    /// unsettled and are replayed after the restart.
+    /// Runs until `stop`, then drains: waits until the work in progress is done, at most [`DRAIN_TIMEOUT`]. Items that
+    /// are not done by then stay unsettled and are replayed after the restart.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut calls = Calls::new();
         let mut events = Vec::new();
@@ -106,7 +106,8 @@ impl<P: PoolHandler> PoolTask<P> {
         let mut drain_deadline = None;
         let (mut table, mut acked_epoch) = (self.apply_table(&Table::default()), 0);
         loop {
-            // Cancel safe: waiting takes nothing out of any queue; a finished call is returned by the same poll that removes it.
+            // Cancel safe: waiting takes nothing out of any queue; a finished call is returned by the same poll that
+            // removes it.
             tokio::select! {
                 () = self.inbox.wait() => {}
                 () = yield_now(), if self.pool.has_more_work() => {}

@@ -1,5 +1,5 @@
-//! gRPC services for control calls to the worker that owns a user or channel. Each handler decodes the request, calls the pool, and encodes the
-//! reply.
+//! gRPC services for control calls to the worker that owns a user or channel. Each handler decodes the request, calls
+//! the pool, and encodes the reply.
 
 pub mod changes;
 pub mod channel_admin;
@@ -28,9 +28,13 @@ pub(crate) fn check_owner(table: &TableWatch, instance: InstanceName, bucket: Bu
     }
 }
 
-/// Proposes a change, and retries it until it succeeds or the deadline `deadline` has passed. An attempt with an unknown outcome is repeated unchanged,
-/// because every command is idempotent.
-pub(crate) async fn propose(cluster_client: &impl ClusterClient, commands: Vec<Command>, deadline: Instant) -> Result<u64, Status> {
+/// Proposes a change, and retries it until it succeeds or the deadline `deadline` has passed. An attempt with an
+/// unknown outcome is repeated unchanged, because every command is idempotent.
+pub(crate) async fn propose(
+    cluster_client: &impl ClusterClient,
+    commands: Vec<Command>,
+    deadline: Instant,
+) -> Result<u64, Status> {
     loop {
         match cluster_client.propose(commands.clone()).await {
             Ok(index) => return Ok(index),

@@ -56,8 +56,14 @@ const USER_COMPONENTS: [&str; 2] = ["wk.worker.user.events", "wk.worker.user.pre
 const CHANNEL_COMPONENTS: [&str; 2] = ["wk.worker.channel.events", "wk.worker.channel.cursors"];
 const PUSH_COMPONENTS: [&str; 2] = ["wk.worker.push.events", "wk.worker.push.sessions"];
 /// Components of a process with several pools.
-const ALL_COMPONENTS: [&str; 6] =
-    [USER_COMPONENTS[0], USER_COMPONENTS[1], CHANNEL_COMPONENTS[0], CHANNEL_COMPONENTS[1], PUSH_COMPONENTS[0], PUSH_COMPONENTS[1]];
+const ALL_COMPONENTS: [&str; 6] = [
+    USER_COMPONENTS[0],
+    USER_COMPONENTS[1],
+    CHANNEL_COMPONENTS[0],
+    CHANNEL_COMPONENTS[1],
+    PUSH_COMPONENTS[0],
+    PUSH_COMPONENTS[1],
+];
 
 /// Describes the process, which is named after its first pool.
 pub fn spec(pools: &[Pool]) -> DaemonSpec {
@@ -108,7 +114,8 @@ pub struct WorkerContext {
     pub config: Arc<wk_config::Config>,
     /// Send window of each outgoing link.
     pub window: Window,
-    /// Folder of the black boxes: files that record which item was being handled at a crash. `None`: nothing is recorded.
+    /// Folder of the black boxes: files that record which item was being handled at a crash. `None`: nothing is
+    /// recorded.
     pub black_box_dir: Option<PathBuf>,
     /// Value of [`fault::ABORT_PAYLOAD_ENV`] if fault injection is allowed.
     pub fault: Option<String>,
@@ -136,7 +143,8 @@ impl WorkerContext {
         let config = Arc::clone(context.config());
         let env = Env::from_process();
         let test_var = |name| env.get(name).filter(|_| config.mode == Mode::Test);
-        let (fault, bug) = (test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned), test_var(fault::BUG_ENV).and_then(Bug::parse));
+        let (fault, bug) =
+            (test_var(fault::ABORT_PAYLOAD_ENV).map(str::to_owned), test_var(fault::BUG_ENV).and_then(Bug::parse));
         Self {
             incarnation: context.incarnation(),
             generation: context.generation(),
@@ -161,7 +169,9 @@ impl WorkerContext {
     /// Opens the black box of an instance, and reads how the previous process ended.
     fn open_black_box(&self, instance: InstanceName) -> (BlackBox, PreviousExit) {
         let opened = self.black_box_dir.as_ref().map(|folder| BlackBox::open(&folder.join(instance.to_string())));
-        let opened = opened.transpose().inspect_err(|err| tracing::warn!(%err, "no black box: crashes cannot be traced to an item"));
+        let opened = opened
+            .transpose()
+            .inspect_err(|err| tracing::warn!(%err, "no black box: crashes cannot be traced to an item"));
         let (black_box, last_exit) = opened.ok().flatten().unwrap_or_default();
         let killed = self.context.as_ref().is_some_and(|context| context.last_exit() == LastExit::Killed);
         (black_box, last_exit.unless_killed(killed))
@@ -169,7 +179,8 @@ impl WorkerContext {
 
     /// Starts links of one pool to a kind of daemon. Settled, lost and poisoned items are reported to the pool's inbox.
     fn start_links<A: Send + 'static>(&self, instance: InstanceName, target: Daemon, inbox: &Arc<Inbox<A>>) -> LinkSet {
-        let mut config = LinkSetConfig { window: self.window, ..LinkSetConfig::new(target, instance, self.incarnation) };
+        let mut config =
+            LinkSetConfig { window: self.window, ..LinkSetConfig::new(target, instance, self.incarnation) };
         if target == Daemon::Gateway {
             config.ring_bytes_max = GATEWAY_QUEUE_BYTES_MAX;
         }
@@ -185,7 +196,12 @@ impl WorkerContext {
     }
 
     /// Creates the sender for a webhook event; `None` if no endpoint wants the event.
-    fn start_notices<A: Send + 'static>(&self, instance: InstanceName, event: &str, inbox: &Arc<Inbox<A>>) -> Option<NoticeSender> {
+    fn start_notices<A: Send + 'static>(
+        &self,
+        instance: InstanceName,
+        event: &str,
+        inbox: &Arc<Inbox<A>>,
+    ) -> Option<NoticeSender> {
         let node = NodeId(self.config.cluster.node_id);
         let endpoints = self.config.webhook.subscribers(event);
         (!endpoints.is_empty()).then(|| {
@@ -203,8 +219,8 @@ impl WorkerContext {
         })
     }
 
-    /// Creates the sender for notices about users who go online or offline, if the backend wants them. Also returns the connections that earlier
-    /// processes reported.
+    /// Creates the sender for notices about users who go online or offline, if the backend wants them. Also returns the
+    /// connections that earlier processes reported.
     fn start_online_reporter(
         &self,
         instance: InstanceName,
@@ -217,7 +233,8 @@ impl WorkerContext {
                 (Some(OnlineReporter::new(notices, online_file)), reported)
             }
             None => {
-                // Remove the file of reported connections. It would be out of date if these notices are switched on again later.
+                // Remove the file of reported connections. It would be out of date if these notices are switched on
+                // again later.
                 if let Err(err) = std::fs::remove_file(&path)
                     && err.kind() != std::io::ErrorKind::NotFound
                 {
@@ -236,8 +253,14 @@ impl WorkerContext {
 
     /// Starts the task that applies a pool's changes of lists and their pending updates.
     fn start_pending_updates(&self, instance: InstanceName, change_tracker: ChangeTracker) -> PendingUpdates {
-        let pending_updates =
-            PendingUpdates::new(instance, self.cluster.clone(), self.table.clone(), change_tracker, self.config.conversation.on, self.bug);
+        let pending_updates = PendingUpdates::new(
+            instance,
+            self.cluster.clone(),
+            self.table.clone(),
+            change_tracker,
+            self.config.conversation.on,
+            self.bug,
+        );
         self.spawn_until_stop(pending_updates.clone().run());
         pending_updates
     }
@@ -250,8 +273,15 @@ impl WorkerContext {
         pool: P,
     ) -> JoinHandle<()> {
         let [items_total, poisoned_total] = counters;
-        let pool_task =
-            PoolTask { epoch_acker: self.table.epoch_acker(), inbox, table: self.table.clone(), state, items_total, poisoned_total, pool };
+        let pool_task = PoolTask {
+            epoch_acker: self.table.epoch_acker(),
+            inbox,
+            table: self.table.clone(),
+            state,
+            items_total,
+            poisoned_total,
+            pool,
+        };
         self.tasks.spawn(pool_task.run(self.stop.clone()))
     }
 
@@ -272,7 +302,13 @@ impl WorkerContext {
             instance,
             changes: changes.clone(),
             users,
-            links: user::output::Links::new(gateways, channels.clone(), reporter, Peers::new(black_box), self.fault(Pool::User)),
+            links: user::output::Links::new(
+                gateways,
+                channels.clone(),
+                reporter,
+                Peers::new(black_box),
+                self.fault(Pool::User),
+            ),
             cluster: self.cluster.clone(),
             state: Arc::clone(&state),
             metrics,
@@ -281,8 +317,16 @@ impl WorkerContext {
         let (cluster, table) = (self.cluster.clone(), self.table.clone());
         let pending_updates = self.start_pending_updates(instance, changes.clone());
         let signs_tokens = !self.config.clients.secret.is_empty();
-        let admin =
-            UserAdminService { instance, inbox: Arc::clone(&inbox), cluster, table, channels, changes, pending_updates, signs_tokens };
+        let admin = UserAdminService {
+            instance,
+            inbox: Arc::clone(&inbox),
+            cluster,
+            table,
+            channels,
+            changes,
+            pending_updates,
+            signs_tokens,
+        };
         let links = LinkServer::with_previous_exit(instance, self.incarnation, inbox, last_exit);
         let admin = UserAdminServer::new(admin).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let routes = Routes::new(admin);
@@ -314,7 +358,13 @@ impl WorkerContext {
             }),
             streams: Streams::new(self.incarnation, self.bug),
             links: channel::output::Links::new([gateways, pushes, apis], plugins, Peers::new(black_box)),
-            caller: ClusterCaller { instance, cluster: cluster.clone(), table: table.clone(), inbox: Arc::clone(&inbox), bug: self.bug },
+            caller: ClusterCaller {
+                instance,
+                cluster: cluster.clone(),
+                table: table.clone(),
+                inbox: Arc::clone(&inbox),
+                bug: self.bug,
+            },
             state: Arc::clone(&state),
             metrics,
             fault: self.fault(Pool::Channel),
@@ -322,7 +372,8 @@ impl WorkerContext {
         };
         let task = self.spawn(Arc::clone(&inbox), Arc::clone(&state), counters, pool);
         let pending_updates = self.start_pending_updates(instance, changes);
-        let rebuild = RebuildJob::new(pending_updates.clone(), self.config.conversation.on, self.config.whitelist_off_of_person);
+        let rebuild =
+            RebuildJob::new(pending_updates.clone(), self.config.conversation.on, self.config.whitelist_off_of_person);
         self.spawn_until_stop(rebuild.clone().run(table));
         let admin = ChannelAdminService { inbox: Arc::clone(&inbox), pending_updates, rebuild };
         if let Some(context) = &self.context {
@@ -341,7 +392,8 @@ impl WorkerContext {
         let (black_box, last_exit) = self.open_black_box(instance);
         let policy = config::retry_policy(&self.config);
         let first_scan_ms = wk_rpc::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
-        let (gateways, notices) = (self.start_links(instance, Daemon::Gateway, &inbox), self.start_notices(instance, MSG_OFFLINE, &inbox));
+        let (gateways, notices) =
+            (self.start_links(instance, Daemon::Gateway, &inbox), self.start_notices(instance, MSG_OFFLINE, &inbox));
         let (worker, plugin_inbox) = (self.clone(), Arc::clone(&inbox));
         let plugins = LazyLinks::new(move || worker.start_links(instance, Daemon::PluginHost, &plugin_inbox));
         let metrics = PushMetrics::register(metrics);
@@ -421,7 +473,8 @@ pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
     outcome
 }
 
-/// First phase of a stop. The supervisor sends a quiesce request when no work is in flight; the response means that the cursors are stored.
+/// First phase of a stop. The supervisor sends a quiesce request when no work is in flight; the response means that the
+/// cursors are stored.
 async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::pool::Control>>, stop: CancellationToken) {
     // Cancel safe: if the drain has already begun, it saves the cursors itself.
     tokio::select! {
@@ -443,8 +496,9 @@ async fn save_on_quiesce(mut hook: Hook, inbox: Arc<Inbox<channel::pool::Control
 fn listener(context: &Context, pool: Pool, pool_count: usize) -> Result<UnixListener, Failure> {
     let named_fd = context.take_listener(&format!("link.{}", pool.name()));
     let fd = named_fd.or_else(|| (pool_count == 1).then(|| context.take_listener("link")).flatten());
-    fd.map(UnixListener::from)
-        .ok_or_else(|| Failure::new(Exit::Usage, format!("the descriptor for the links of pool {} is missing", pool.name())))
+    fd.map(UnixListener::from).ok_or_else(|| {
+        Failure::new(Exit::Usage, format!("the descriptor for the links of pool {} is missing", pool.name()))
+    })
 }
 
 /// Reports the process as ready when all its pools and the daemons that it requires are ready.
@@ -470,7 +524,8 @@ async fn report_ready(context: &Context, pools: &[Pool], states: Vec<Arc<PoolSta
 fn in_flight(pool_states: &[(LinkServer, Arc<PoolState>)]) -> InFlight {
     let mut total = InFlight::default();
     for (links, pool_state) in pool_states {
-        // A message of an api or user worker is counted both as an unsettled item and as work of the pool. Take the larger number.
+        // A message of an api or user worker is counted both as an unsettled item and as work of the pool. Take the
+        // larger number.
         total.unsettled += links.unsettled().max(pool_state.unsettled.load(Ordering::Relaxed));
         total.retry_entries += pool_state.retry_entries.load(Ordering::Relaxed);
         total.connections += pool_state.connections.load(Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! State that a pool shares with its process: readiness and work in progress. The pool's task writes it, lifecycle calls read it.
+//! State that a pool shares with its process: readiness and work in progress. The pool's task writes it, lifecycle
+//! calls read it.
 
 use std::sync::atomic::AtomicU64;
 

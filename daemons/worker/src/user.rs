@@ -1,9 +1,10 @@
-//! Pool `user`: owns uids. It handles CONNECT, kicks and presence, decrypts SENDs, and caches the rows of users. The cluster stores a user's info as
-//! a channel with the uid as its id and type 1.
+//! Pool `user`: owns uids. It handles CONNECT, kicks and presence, decrypts SENDs, and caches the rows of users. The
+//! cluster stores a user's info as a channel with the uid as its id and type 1.
 //!
-//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] sends, [`cache`] holds rows and presence. `connect`, [`login`], [`kick`],
-//! [`rate_limit`], [`send`] and [`lookup`] each make one kind of decision. [`refused_logins`] and [`logouts`] are for operators. [`online_reporter`] tells backends which
-//! users went online or offline. With [`online_file`] and [`recovery`], that also works when this worker and a gateway crash together.
+//! Modules: [`pool`] receives events, [`handler`] decides, [`output`] sends, [`cache`] holds rows and presence.
+//! `connect`, [`login`], [`kick`], [`rate_limit`], [`send`] and [`lookup`] each make one kind of decision.
+//! [`refused_logins`] and [`logouts`] are for operators. [`online_reporter`] tells backends which users went online or
+//! offline. With [`online_file`] and [`recovery`], that also works when this worker and a gateway crash together.
 //!
 //! Invariants
 //! - A CONNECT is settled only when presence knows the connection and the gateway has its CONNACK.

@@ -49,9 +49,11 @@ impl Client {
         let (addr, uid) = (options.addr, format!("{}{index}", options.prefix));
         let socket = TcpSocket::new_v4()?;
         if addr.ip().is_loopback() {
-            // Ports of earlier runs are still in TIME_WAIT. So each process uses other source addresses, and ports may be reused.
+            // Ports of earlier runs are still in TIME_WAIT. So each process uses other source addresses, and ports may
+            // be reused.
             let base = usize::try_from(std::process::id())? % SOURCE_IP_BASES;
-            let host = u8::try_from(2 + base + index / CONNS_PER_SOURCE_IP).context("too many connections for one /24")?;
+            let host =
+                u8::try_from(2 + base + index / CONNS_PER_SOURCE_IP).context("too many connections for one /24")?;
             socket.set_reuseaddr(true)?;
             socket.bind(SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 0, host)), 0))?;
         }
@@ -87,7 +89,9 @@ impl Client {
             }
             if let Some(frame) = Frame::next(&read_buf, FRAME_BODY_BYTES_MAX)? {
                 let frame_len = frame.head.head_len + frame.head.body_len;
-                let ServerFrame::Connack(ack) = decode_server(&frame.head, frame.body, VERSION)? else { bail!("no CONNACK first") };
+                let ServerFrame::Connack(ack) = decode_server(&frame.head, frame.body, VERSION)? else {
+                    bail!("no CONNACK first")
+                };
                 if !ack.reason.is_success() {
                     bail!("login of {uid} refused: {}", ack.reason.name());
                 }
@@ -152,7 +156,8 @@ impl Client {
             bail!("the server closed the connection");
         }
         let mut offset = 0;
-        while let Some(frame) = Frame::next(self.read_buf.get(offset..).unwrap_or_default(), FRAME_BODY_BYTES_MAX * 2)? {
+        while let Some(frame) = Frame::next(self.read_buf.get(offset..).unwrap_or_default(), FRAME_BODY_BYTES_MAX * 2)?
+        {
             offset += frame.head.head_len + frame.head.body_len;
             on_frame(decode_server(&frame.head, frame.body, VERSION)?, &mut self.write_buf)?;
         }

@@ -13,7 +13,8 @@ pub(crate) fn process_cpu_ns(pid: u32) -> u64 {
     thread_cpu_ns(pid).iter().map(|(_, ns)| ns).sum()
 }
 
-/// Threads of a process with their CPU time so far, from `/proc/<pid>/task/*/schedstat`. Unit: ns. Empty: the process has ended.
+/// Threads of a process with their CPU time so far, from `/proc/<pid>/task/*/schedstat`. Unit: ns. Empty: the process
+/// has ended.
 fn thread_cpu_ns(pid: u32) -> Vec<(PathBuf, u64)> {
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return Vec::new() };
     tasks.flatten().map(|task| (task.path(), read_first_number(&task.path().join("schedstat")))).collect()
@@ -24,7 +25,9 @@ fn context_switches(pid: u32) -> u64 {
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return 0 };
     tasks
         .flatten()
-        .map(|task| sum_of_fields(&task.path().join("status"), &["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"]))
+        .map(|task| {
+            sum_of_fields(&task.path().join("status"), &["voluntary_ctxt_switches:", "nonvoluntary_ctxt_switches:"])
+        })
         .sum()
 }
 
@@ -36,7 +39,10 @@ fn sum_of_fields(path: &std::path::Path, names: &[&str]) -> u64 {
 }
 
 fn read_first_number(path: &std::path::Path) -> u64 {
-    fs::read_to_string(path).ok().and_then(|text| text.split_whitespace().next().and_then(|n| n.parse().ok())).unwrap_or(0)
+    fs::read_to_string(path)
+        .ok()
+        .and_then(|text| text.split_whitespace().next().and_then(|n| n.parse().ok()))
+        .unwrap_or(0)
 }
 
 /// Counters of several processes at one moment.
@@ -48,15 +54,17 @@ pub(crate) struct ProcSnapshot {
     threads: BTreeMap<PathBuf, (String, u64)>,
     /// Context switches of all processes.
     context_switches: u64,
-    /// System calls of all processes that write to files, sockets and event descriptors. Writes through io_uring are not counted.
+    /// System calls of all processes that write to files, sockets and event descriptors. Writes through io_uring are
+    /// not counted.
     writes: u64,
 }
 
 impl ProcSnapshot {
     /// Reads the current counters.
     pub(crate) fn read(pids: &[(String, u32)]) -> Self {
-        let named_threads =
-            |(name, pid): &(String, u32)| thread_cpu_ns(*pid).into_iter().map(|(path, ns)| (path, (name.clone(), ns))).collect::<Vec<_>>();
+        let named_threads = |(name, pid): &(String, u32)| {
+            thread_cpu_ns(*pid).into_iter().map(|(path, ns)| (path, (name.clone(), ns))).collect::<Vec<_>>()
+        };
         Self {
             cpu_ns: pids.iter().map(|(name, pid)| (name.clone(), process_cpu_ns(*pid))).collect(),
             threads: pids.iter().flat_map(named_threads).collect(),
@@ -71,7 +79,8 @@ impl ProcSnapshot {
         (per_message(self.context_switches, before.context_switches), per_message(self.writes, before.writes))
     }
 
-    /// CPU µs per message of the busiest threads since `before`, by process and name. If several threads have the same name, the busiest one counts.
+    /// CPU µs per message of the busiest threads since `before`, by process and name. If several threads have the same
+    /// name, the busiest one counts.
     pub(crate) fn busiest_threads(&self, before: &Self, messages: u64) -> BTreeMap<String, f64> {
         let spent_ns = |(path, (process, ns)): (&PathBuf, &(String, u64))| {
             let spent_ns = ns.saturating_sub(before.threads.get(path).map_or(0, |(_, ns)| *ns));
@@ -97,7 +106,8 @@ impl ProcSnapshot {
     }
 }
 
-/// Runs two busy threads for half a second, and returns the share of two cores that they got. 1.0: nothing else uses the machine.
+/// Runs two busy threads for half a second, and returns the share of two cores that they got. 1.0: nothing else uses
+/// the machine.
 pub(crate) fn available_cpu_share() -> f64 {
     let spin = || {
         let start = Instant::now();

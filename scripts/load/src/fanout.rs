@@ -1,5 +1,5 @@
-//! Benchmark of one group. The first member sends, with a few messages in flight. All others receive and acknowledge them. The result
-//! counts deliveries.
+//! Benchmark of one group. The first member sends, with a few messages in flight. All others receive and acknowledge
+//! them. The result counts deliveries.
 
 use wk_types::ChannelType;
 use wk_wire::{Recvack, ServerFrame, encode};
@@ -48,7 +48,8 @@ async fn receive_loop(mut client: Client, counter: SharedCounter) -> anyhow::Res
             .read_frames(|frame, out| {
                 if let ServerFrame::Recv(recv) = frame {
                     counter.increment();
-                    let receipt = Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
+                    let receipt =
+                        Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
                     encode::recvack(out, &receipt, VERSION);
                 }
                 Ok(())

@@ -18,19 +18,23 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     let reason = refusal.map(|err| format!("{err:#}")).unwrap_or_default();
     crate::print_line(format!("{} {reason}", clients.len()).trim());
     let mut input = std::io::stdin();
-    // This blocks the runtime, which has nothing else to do: the clients are silent, and the kernel handles their connections.
+    // This blocks the runtime, which has nothing else to do: the clients are silent, and the kernel handles their
+    // connections.
     std::io::copy(&mut input, &mut std::io::sink())?;
     drop(clients);
     Ok(())
 }
 
-/// Logs in clients until all are connected or one is refused. Returns the clients and the reason of the refusal. The first login must succeed.
+/// Logs in clients until all are connected or one is refused. Returns the clients and the reason of the refusal. The
+/// first login must succeed.
 pub(crate) async fn connect_all(options: &Options) -> anyhow::Result<(Vec<Client>, Option<anyhow::Error>)> {
     let mut clients = Vec::with_capacity(options.connections);
     let mut logins = futures_util::stream::iter(options.first..options.first + options.connections)
         .map(|index| async move {
             let login = Client::connect(options, index, options.web_socket);
-            tokio::time::timeout(LOGIN_TIMEOUT, login).await.unwrap_or_else(|_| Err(anyhow::anyhow!("no CONNACK in time")))
+            tokio::time::timeout(LOGIN_TIMEOUT, login)
+                .await
+                .unwrap_or_else(|_| Err(anyhow::anyhow!("no CONNACK in time")))
         })
         .buffered(LOGINS_IN_FLIGHT);
     while let Some(login) = logins.next().await {

@@ -1,6 +1,8 @@
-//! Load generator: many clients of the binary protocol on one thread. It also reads from the kernel how much CPU time the server has used.
+//! Load generator: many clients of the binary protocol on one thread. It also reads from the kernel how much CPU time
+//! the server has used.
 //!
-//! Each run prints one line of JSON. `cargo xtask bench` starts a node, runs this program several times and prints medians.
+//! Each run prints one line of JSON. `cargo xtask bench` starts a node, runs this program several times and prints
+//! medians.
 
 mod client;
 mod cpu;
@@ -115,7 +117,8 @@ fn parse_ca_file(file: &str) -> Result<TlsClient, String> {
     let ca_cert = CertificateDer::from_pem_file(file).map_err(|e| format!("{file}: {e}"))?;
     let mut roots = RootCertStore::empty();
     roots.add(ca_cert).map_err(|e| e.to_string())?;
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
     let config = builder.map_err(|e| e.to_string())?.with_root_certificates(roots).with_no_client_auth();
     Ok(TlsClient(TlsConnector::from(Arc::new(config))))
 }

@@ -35,15 +35,17 @@ struct StallReport {
     closed: usize,
 }
 
-/// Prints the number of connections. A line on standard input means that a reexec is over, and is answered with a line. At the end of the input,
-/// prints the report.
+/// Prints the number of connections. A line on standard input means that a reexec is over, and is answered with a line.
+/// At the end of the input, prints the report.
 pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     let (clients, refusal) = connect_all(options).await?;
     if let Some(err) = refusal {
         return Err(err);
     }
     let (line_tx, mut lines) = mpsc::channel(1);
-    std::thread::spawn(move || std::io::stdin().lines().map_while(Result::ok).all(|_| line_tx.blocking_send(()).is_ok()));
+    std::thread::spawn(move || {
+        std::io::stdin().lines().map_while(Result::ok).all(|_| line_tx.blocking_send(()).is_ok())
+    });
     let (connections, pingers) = (clients.len(), options.senders);
     let mut tasks = JoinSet::new();
     let mut stalls = Vec::new();
@@ -52,14 +54,17 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<()> {
     let work = async {
         for (index, client) in clients.into_iter().enumerate() {
             match max_stall.get(index) {
-                Some(max_stall) => tasks.spawn_local(ping_loop(client, Duration::from_millis(options.pause), Rc::clone(max_stall))),
+                Some(max_stall) => {
+                    tasks.spawn_local(ping_loop(client, Duration::from_millis(options.pause), Rc::clone(max_stall)))
+                }
                 None => tasks.spawn_local(wait_for_close(client)),
             };
         }
         crate::print_line(&connections.to_string());
         while lines.recv().await.is_some() {
             tokio::time::sleep(RESPONSE_GRACE).await;
-            let stalls_us = max_stall.iter().map(|max_stall| u32::try_from(max_stall.take().as_micros()).unwrap_or(u32::MAX));
+            let stalls_us =
+                max_stall.iter().map(|max_stall| u32::try_from(max_stall.take().as_micros()).unwrap_or(u32::MAX));
             stalls.extend(stalls_us);
             reexecs += 1;
             crate::print_line("noted");

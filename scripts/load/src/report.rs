@@ -70,7 +70,13 @@ impl Measurement {
 }
 
 impl Report {
-    pub(crate) fn new(bench: &'static str, connections: usize, in_flight: usize, mut counts: Counts, measurement: &Measurement) -> Self {
+    pub(crate) fn new(
+        bench: &'static str,
+        connections: usize,
+        in_flight: usize,
+        mut counts: Counts,
+        measurement: &Measurement,
+    ) -> Self {
         let cpu = measurement.after.cpu_per_message(&measurement.before, counts.messages);
         let (switches, writes) = measurement.after.wakeups_per_message(&measurement.before, counts.messages);
         let threads_us = measurement.after.busiest_threads(&measurement.before, counts.messages);

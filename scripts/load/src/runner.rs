@@ -29,7 +29,8 @@ impl SharedCounter {
     }
 }
 
-/// Connects all clients and lets `spawn_tasks` start their tasks. The measurement begins after a warm-up, which takes a quarter of the measured time.
+/// Connects all clients and lets `spawn_tasks` start their tasks. The measurement begins after a warm-up, which takes a
+/// quarter of the measured time.
 pub(crate) async fn run(
     options: &Options,
     bench: &'static str,

@@ -1,5 +1,5 @@
-//! Pairs of users. Each user sends to its peer with a fixed number of messages in flight, acknowledges what it receives, and measures the time from
-//! SEND to SENDACK.
+//! Pairs of users. Each user sends to its peer with a fixed number of messages in flight, acknowledges what it
+//! receives, and measures the time from SEND to SENDACK.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -17,7 +17,8 @@ use crate::client::{Client, VERSION};
 use crate::cpu::available_cpu_share;
 use crate::report::{Counts, Measurement, Report};
 
-/// The warm-up lasts the measured time divided by this number. It opens channels and fills caches before the measurement.
+/// The warm-up lasts the measured time divided by this number. It opens channels and fills caches before the
+/// measurement.
 const WARM_UP_DIVISOR: u32 = 4;
 
 #[derive(Default)]
@@ -63,14 +64,16 @@ pub(crate) async fn run(options: &Options) -> anyhow::Result<Report> {
     });
     let measurement = run_clients.await?;
     let counts = shared.counts.take();
-    // A result is only valid if the messages were also received and acknowledged by their receivers. The last few may still be in flight.
+    // A result is only valid if the messages were also received and acknowledged by their receivers. The last few may
+    // still be in flight.
     if (counts.received + options.connections as u64) * 10 < counts.messages * 9 {
         bail!("{} messages were acknowledged, but only {} received", counts.messages, counts.received);
     }
     Ok(Report::new("send", options.connections, options.in_flight, counts, &measurement))
 }
 
-/// Receiver of message `n` of user `index`: its partner, or in turn one of `peers` neighbours on each side. So two users write to each channel.
+/// Receiver of message `n` of user `index`: its partner, or in turn one of `peers` neighbours on each side. So two
+/// users write to each channel.
 fn pick_peer(options: &Options, index: usize, n: u64) -> usize {
     let (connections, peers) = (options.connections, options.peers);
     if peers == 0 {
@@ -78,7 +81,11 @@ fn pick_peer(options: &Options, index: usize, n: u64) -> usize {
     }
     let round = usize::try_from(n).unwrap_or(0) % (2 * peers);
     let step = round / 2 + 1;
-    if round.is_multiple_of(2) { (index + step) % connections } else { (index + connections - step % connections) % connections }
+    if round.is_multiple_of(2) {
+        (index + step) % connections
+    } else {
+        (index + connections - step % connections) % connections
+    }
 }
 
 async fn run_user(mut client: Client, index: usize, options: Options, shared: Rc<Shared>) -> anyhow::Result<()> {
@@ -118,7 +125,8 @@ async fn run_user(mut client: Client, index: usize, options: Options, shared: Rc
                     }
                     ServerFrame::Recv(recv) => {
                         shared.counts.borrow_mut().received += u64::from(shared.measuring.get());
-                        let receipt = Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
+                        let receipt =
+                            Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq };
                         encode::recvack(out, &receipt, VERSION);
                     }
                     _ => {}

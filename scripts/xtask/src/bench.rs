@@ -1,8 +1,8 @@
 //! `cargo xtask bench`: measures a node that runs the programs of a release.
 //!
-//! Each benchmark prints one JSON line for each run, and a last one with the medians and the spread. Every benchmark starts its own node in
-//! a new folder. CPU is the time that the scheduler has charged to each process. `cpu_share` is the share of two cores that two busy
-//! threads got before the run.
+//! Each benchmark prints one JSON line for each run, and a last one with the medians and the spread. Every benchmark
+//! starts its own node in a new folder. CPU is the time that the scheduler has charged to each process. `cpu_share` is
+//! the share of two cores that two busy threads got before the run.
 
 mod app_launch;
 mod conversations;
@@ -145,10 +145,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     }
 }
 
-/// Runs the most frequent work of a node, to collect profiles for the compiler. The sandbox is off, so that the programs can write the
-/// profiles.
+/// Runs the most frequent work of a node, to collect profiles for the compiler. The sandbox is off, so that the
+/// programs can write the profiles.
 pub(crate) fn run_pgo_workload(bin_dir: &Path) -> anyhow::Result<()> {
-    let bench = Bench { bin_dir: bin_dir.to_owned(), runs: 1, seconds: 10, config: "supervisor:\n  sandbox: off\n".to_owned() };
+    let bench =
+        Bench { bin_dir: bin_dir.to_owned(), runs: 1, seconds: 10, config: "supervisor:\n  sandbox: off\n".to_owned() };
     bench.messages("send", &messages::Workload::SEND)?;
     bench.messages("fanout", &messages::Workload::FANOUT)?;
     bench.app_launch(None)?;

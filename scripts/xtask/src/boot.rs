@@ -1,6 +1,6 @@
-//! Boots Debian with systemd as PID 1 in a container (systemd-nspawn) or a virtual machine. There `boot.sh` installs the package, runs the
-//! node under a supervisor and as separate units, kills, stops and removes it. Then `boot/reboots.sh` enables each set of units and
-//! reboots. Only the cached file tree and the kernel remain on this
+//! Boots Debian with systemd as PID 1 in a container (systemd-nspawn) or a virtual machine. There `boot.sh` installs
+//! the package, runs the node under a supervisor and as separate units, kills, stops and removes it. Then
+//! `boot/reboots.sh` enables each set of units and reboots. Only the cached file tree and the kernel remain on this
 //! machine.
 
 use std::fs;
@@ -18,8 +18,11 @@ use crate::{deb, rootfs};
 mod vm;
 
 /// The script that runs inside, and its parts.
-const SCRIPTS: [(&str, &str); 3] =
-    [("boot.sh", include_str!("boot.sh")), ("limits.sh", include_str!("boot/limits.sh")), ("reboots.sh", include_str!("boot/reboots.sh"))];
+const SCRIPTS: [(&str, &str); 3] = [
+    ("boot.sh", include_str!("boot.sh")),
+    ("limits.sh", include_str!("boot/limits.sh")),
+    ("reboots.sh", include_str!("boot/reboots.sh")),
+];
 /// File name of the package.
 const PACKAGE_FILE: &str = "wukongim.deb";
 /// Maximum number of boots that the script may ask for.
@@ -27,11 +30,14 @@ const BOOTS_MAX: usize = 5;
 /// Packages in addition to a minimal system.
 const EXTRA_PACKAGES: &str = "systemd,systemd-sysv,dbus,procps,libstdc++6";
 /// Unit that runs the script and then powers off. `LOG` is replaced by the target of its output.
-const TEST_UNIT: &str = "[Unit]\nDescription=boot test\nAfter=multi-user.target\n\n[Service]\nType=oneshot\nExecStart=/bin/bash /wk/in/boot.sh\n\
-StandardOutput=file:LOG\nStandardError=inherit\nExecStopPost=/bin/systemctl poweroff --no-block\nTimeoutStartSec=2000\n";
-/// Arguments for systemd. Login prompts are masked, because for five seconds after a boot they hold copies of all sockets of systemd
-/// (`Type=idle`), so that ports stay in use after their units have stopped.
-const SYSTEMD_ARGUMENTS: [&str; 3] = ["systemd.wants=wk-boot.service", "systemd.mask=console-getty.service", "systemd.mask=getty.target"];
+const TEST_UNIT: &str = "[Unit]\nDescription=boot test\nAfter=multi-user.target\n\n[Service]\nType=oneshot\n\
+ExecStart=/bin/bash /wk/in/boot.sh\n\
+StandardOutput=file:LOG\nStandardError=inherit\nExecStopPost=/bin/systemctl poweroff --no-block\n\
+TimeoutStartSec=2000\n";
+/// Arguments for systemd. Login prompts are masked, because for five seconds after a boot they hold copies of all
+/// sockets of systemd (`Type=idle`), so that ports stay in use after their units have stopped.
+const SYSTEMD_ARGUMENTS: [&str; 3] =
+    ["systemd.wants=wk-boot.service", "systemd.mask=console-getty.service", "systemd.mask=getty.target"];
 /// Timeout for the whole boot. Unit: s.
 const BOOT_TIMEOUT_S: &str = "2400";
 
@@ -58,13 +64,28 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     fs::create_dir_all(&output)?;
     fs::create_dir_all(&input)?;
     let (profile, package) = (Profile::from_release_flag(options.release), input.join(PACKAGE_FILE));
-    if options.no_build { deb::pack(profile, &target_dir(&root()), Some(&package)) } else { deb::build(profile, Some(&package)) }?;
-    let rootfs = rootfs::ensure_rootfs(rootfs::RootfsSpec { folder: "debian12", packages: EXTRA_PACKAGES, marker_file: "usr/bin/pgrep" })?;
+    if options.no_build {
+        deb::pack(profile, &target_dir(&root()), Some(&package))
+    } else {
+        deb::build(profile, Some(&package))
+    }?;
+    let rootfs = rootfs::ensure_rootfs(rootfs::RootfsSpec {
+        folder: "debian12",
+        packages: EXTRA_PACKAGES,
+        marker_file: "usr/bin/pgrep",
+    })?;
     SCRIPTS.iter().try_for_each(|(name, text)| fs::write(input.join(name), text))?;
-    fs::write(input.join("wk-boot.service"), TEST_UNIT.replace("LOG", if options.vm { vm::LOG_DEVICE } else { "/wk/out/log" }))?;
+    fs::write(
+        input.join("wk-boot.service"),
+        TEST_UNIT.replace("LOG", if options.vm { vm::LOG_DEVICE } else { "/wk/out/log" }),
+    )?;
     // The disk is a copy of the file tree, so that it keeps its changes from one boot to the next.
     let disk = work_dir.path().join("disk");
-    if options.vm { vm::create_disk(&rootfs, &disk, &input) } else { run_quiet(Command::new("cp").arg("-a").arg(&rootfs).arg(&disk)) }?;
+    if options.vm {
+        vm::create_disk(&rootfs, &disk, &input)
+    } else {
+        run_quiet(Command::new("cp").arg("-a").arg(&rootfs).arg(&disk))
+    }?;
     for _ in 0..BOOTS_MAX {
         fs::write(output.join("log"), "")?;
         let start = Instant::now();
@@ -88,7 +109,12 @@ fn unsupported_reason(vm: bool) -> Option<String> {
         return Some("it needs root".into());
     }
     let is_installed = |name: &str| {
-        Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+        Command::new(name)
+            .arg("--version")
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .status()
+            .is_ok_and(|status| status.success())
     };
     let tools = [("debootstrap", "debootstrap"), ("systemd-nspawn", "systemd-container")];
     let missing_tool = tools.into_iter().take(if vm { 1 } else { 2 }).find(|(name, _)| !is_installed(name));
@@ -103,7 +129,8 @@ fn unsupported_reason(vm: bool) -> Option<String> {
         .args(["--mount", "--pid", "--fork", "mount", "-t", "tmpfs", "tmpfs", "/mnt"])
         .stderr(Stdio::null())
         .status();
-    (!unshare.is_ok_and(|status| status.success())).then(|| "this machine does not allow mounts in a namespace of its own".into())
+    (!unshare.is_ok_and(|status| status.success()))
+        .then(|| "this machine does not allow mounts in a namespace of its own".into())
 }
 
 /// Boots the file tree. Returns when it has powered off.
@@ -111,11 +138,26 @@ fn boot_container(rootfs: &Path, work_dir: &Path) -> anyhow::Result<()> {
     let bind = |kind: &str, from: &str, to: &str| format!("--{kind}={}:{to}", work_dir.join(from).display());
     let progress = spinner("booting Debian, testing both sets of units");
     let mut command = Command::new("timeout");
-    command.args(["--kill-after=10", BOOT_TIMEOUT_S, "systemd-nspawn", "--quiet", "--boot", "--private-network", "--link-journal=no"]);
-    command.args(["--register=no", "--keep-unit", &format!("--machine=wkboot{}", std::process::id())]).arg("--directory").arg(rootfs);
+    command.args([
+        "--kill-after=10",
+        BOOT_TIMEOUT_S,
+        "systemd-nspawn",
+        "--quiet",
+        "--boot",
+        "--private-network",
+        "--link-journal=no",
+    ]);
+    command
+        .args(["--register=no", "--keep-unit", &format!("--machine=wkboot{}", std::process::id())])
+        .arg("--directory")
+        .arg(rootfs);
     command.args([bind("bind-ro", "in", "/wk/in"), bind("bind", "out", "/wk/out")]);
     command.arg(bind("bind-ro", "in/wk-boot.service", "/etc/systemd/system/wk-boot.service")).args(SYSTEMD_ARGUMENTS);
-    let output = command.env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1").stdin(Stdio::null()).output().context("run systemd-nspawn");
+    let output = command
+        .env("SYSTEMD_NSPAWN_UNIFIED_HIERARCHY", "1")
+        .stdin(Stdio::null())
+        .output()
+        .context("run systemd-nspawn");
     progress.finish_and_clear();
     let output = output?;
     if !output.status.success() {

@@ -79,7 +79,8 @@ logs_in() {
   exec 8>&-
   return $ok
 }
-# Opens new connections to both ports, one after the other, until arrivals_end. None may be refused, or closed without an answer.
+# Opens new connections to both ports, one after the other, until arrivals_end. None may be refused, or closed without
+# an answer.
 arrivals() {
   rm -f /tmp/arrivals.stop /tmp/arrivals.bad; echo 0 >/tmp/arrivals.good
   (
@@ -118,7 +119,8 @@ configure() {
 }
 # All daemons of the supervisor, each by a part of its command line.
 KINDS='wk-cluster wk-gateway wk-api pool.user pool.channel pool.push wk-plugin-host'
-# Lists remaining processes, sockets, open ports and control groups. systemd removes control groups some time after their processes.
+# Lists remaining processes, sockets, open ports and control groups. systemd removes control groups some time after
+# their processes.
 leftovers() {
   of_ours -a
   find /run/wukongim -type s 2>/dev/null
@@ -132,7 +134,8 @@ nothing_left() {
 is_ready() { wkctl status >/dev/null 2>&1; }
 # has_low_priority PATTERN: whether a thread of this daemon has lowered its priority.
 has_low_priority() { ps -L -o ni= -p "$(of_ours -o -f "$1")" | grep -q '^ *[1-9]'; }
-# lowers_priorities APPLY: checks the cluster daemon, and the api with a port for clients. APPLY is a command that applies the configuration.
+# lowers_priorities APPLY: checks the cluster daemon, and the api with a port for clients. APPLY is a command that
+# applies the configuration.
 lowers_priorities() {
   configure $'tokenAuthOn: true\nclients: {addr: "127.0.0.1:5400"}'
   eval "$1" >/dev/null || fail "$1"
@@ -140,7 +143,8 @@ lowers_priorities() {
   configure ''
   eval "$1" >/dev/null || fail "$1"
 }
-# restores UNIT: checks that a restore is refused while the node runs under this set, and then restores as docs/backup.md says.
+# restores UNIT: checks that a restore is refused while the node runs under this set, and then restores as
+# docs/backup.md says.
 restores() {
   local data=/var/lib/wukongim/data backup=/tmp/node.tar
   wkctl backup $backup || fail "no backup"

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use crate::steps::{cargo, run_verbose};
 
 /// Packages that contain the programs of a node.
-pub(crate) const NODE_PACKAGES: [&str; 6] = ["wk-supervisor", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
+pub(crate) const NODE_PACKAGES: [&str; 6] =
+    ["wk-supervisor", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 
 /// Profiles of the root `Cargo.toml` with which programs are built.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,16 +43,21 @@ impl Profile {
     }
 }
 
-/// Builds all programs of a node and the packages `extra_packages`, and returns their folder. It uses one cargo call, so that features are resolved
-/// only once. The development profile builds the whole workspace, as the tests do, because another selection would compile everything
-/// again.
+/// Builds all programs of a node and the packages `extra_packages`, and returns their folder. It uses one cargo call,
+/// so that features are resolved only once. The development profile builds the whole workspace, as the tests do,
+/// because another selection would compile everything again.
 pub(crate) fn build_programs(root: &Path, profile: Profile, extra_packages: &[&str]) -> anyhow::Result<PathBuf> {
     build(root, profile, extra_packages, &[])?;
     Ok(bin_dir(&target_dir(root), profile))
 }
 
 /// Builds the programs with these environment variables for cargo.
-pub(crate) fn build(root: &Path, profile: Profile, extra_packages: &[&str], env: &[(&str, String)]) -> anyhow::Result<()> {
+pub(crate) fn build(
+    root: &Path,
+    profile: Profile,
+    extra_packages: &[&str],
+    env: &[(&str, String)],
+) -> anyhow::Result<()> {
     let mut command = cargo(root)?;
     command.envs(env.iter().map(|(name, value)| (name, value)));
     command.args(["build", "--bins", "--profile", profile.name()]);

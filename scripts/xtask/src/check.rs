@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::rules::{
-    duplicate_crates, expired_compat, features, file_length, layers, licences, references, released_tests, systemd_units, unsafe_code,
-    unused_metrics, url_leaks,
+    duplicate_crates, expired_compat, features, file_length, layers, licences, line_width, references, released_tests,
+    systemd_units, unsafe_code, unused_metrics, url_leaks,
 };
 use crate::steps::{Steps, cargo, print_status, run_quiet, run_verbose};
 use crate::workspace::{Metadata, files, root, sources};
@@ -32,7 +32,8 @@ pub(crate) struct Options {
 /// Runs the checks. The end lists those that failed.
 pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
     let root = root();
-    let groups: &[CheckGroup] = if options.quick { &[CheckGroup::Rules, CheckGroup::UnitFiles] } else { &options.groups };
+    let groups: &[CheckGroup] =
+        if options.quick { &[CheckGroup::Rules, CheckGroup::UnitFiles] } else { &options.groups };
     let is_selected = |check_group| groups.is_empty() || groups.contains(&check_group);
     let mut steps = Steps::default();
     if is_selected(CheckGroup::Rules) {
@@ -42,7 +43,17 @@ pub(crate) fn check(options: &Options) -> anyhow::Result<()> {
         steps.run("systemd units", || systemd_units::check(&root));
     }
     if is_selected(CheckGroup::Clippy) {
-        let args = ["clippy", "--workspace", "--all-targets", "--features", "wk-node-tests/e2e", "--quiet", "--", "-D", "warnings"];
+        let args = [
+            "clippy",
+            "--workspace",
+            "--all-targets",
+            "--features",
+            "wk-node-tests/e2e",
+            "--quiet",
+            "--",
+            "-D",
+            "warnings",
+        ];
         steps.run("clippy", || run_quiet(cargo(&root)?.args(args)));
     }
     if is_selected(CheckGroup::Rustdoc) {
@@ -56,6 +67,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     let metadata = Metadata::load(root)?;
     let sources = sources(root)?;
     steps.run("format", || run_quiet(cargo(root)?.args(["fmt", "--all", "--", "--check", "-l"])));
+    steps.run("line width", || line_width::check(&sources));
     steps.run("layers", || layers::check(&metadata));
     steps.run("unsafe code", || unsafe_code::check(&sources));
     steps.run("licences", || licences::check(&metadata));
@@ -63,7 +75,9 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
     steps.run("metrics", || unused_metrics::check(&sources));
     steps.run("page of metrics", || crate::metrics_doc::check(root, &sources));
     steps.run("references", || references::check(root, &files(root, references::EXTENSIONS)?));
-    steps.run("code for older releases", || expired_compat::check(env!("CARGO_PKG_VERSION"), &files(root, expired_compat::EXTENSIONS)?));
+    steps.run("code for older releases", || {
+        expired_compat::check(env!("CARGO_PKG_VERSION"), &files(root, expired_compat::EXTENSIONS)?)
+    });
     steps.run("released tests of wk-wire", || released_tests::check(&sources));
     steps.run("addresses in errors", || url_leaks::check(&sources));
     for warning in duplicate_crates::problems(&metadata).into_iter().chain(file_length::warnings(&sources)) {
@@ -75,7 +89,14 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
 /// Fixes everything that tools can fix.
 pub(crate) fn fix() -> anyhow::Result<()> {
     let root = root();
-    run_verbose(cargo(&root)?.args(["clippy", "--workspace", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"]))?;
+    run_verbose(cargo(&root)?.args([
+        "clippy",
+        "--workspace",
+        "--all-targets",
+        "--fix",
+        "--allow-dirty",
+        "--allow-staged",
+    ]))?;
     run_verbose(cargo(&root)?.args(["fmt", "--all"]))?;
     crate::metrics_doc::write(&root, &sources(&root)?)
 }

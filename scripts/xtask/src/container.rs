@@ -1,5 +1,5 @@
-//! Tests the container image. It is built from the Dockerfile, with programs compiled on this machine. It runs with Docker's default
-//! restrictions, and with the settings from a compose file of the original.
+//! Tests the container image. It is built from the Dockerfile, with programs compiled on this machine. It runs with
+//! Docker's default restrictions, and with the settings from a compose file of the original.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -29,9 +29,10 @@ pub(crate) use node::{ContainerNode, RunOptions};
 const ORIGINAL_HEALTH_CHECK: &str = "wget -q -Y off -O /dev/null http://localhost:5001/health > /dev/null 2>&1";
 /// Environment variables in these files, as far as they apply to a single node.
 const ORIGINAL_ENV: &str = "WK_CLUSTER_NODEID=1001 WK_MODE=release WK_STRESS=true WK_INTRANET_TCPADDR=127.0.0.1:15100 \
-    WK_EXTERNAL_WSADDR=ws://127.0.0.1:15200 WK_EXTERNAL_TCPADDR=127.0.0.1:15100 WK_CLUSTER_SERVERADDR=node1.wk.local:11110 \
-    WK_CLUSTER_APIURL=http://node1.wk.local:5001 WK_TRACE_PROMETHEUSAPIURL=http://prometheus.wk.local:9090 \
-    WK_TRACE_ENDPOINT=http://jaeger.wk.local:4318 TZ=Asia/Shanghai";
+    WK_EXTERNAL_WSADDR=ws://127.0.0.1:15200 WK_EXTERNAL_TCPADDR=127.0.0.1:15100 \
+    WK_CLUSTER_SERVERADDR=node1.wk.local:11110 WK_CLUSTER_APIURL=http://node1.wk.local:5001 \
+    WK_TRACE_PROMETHEUSAPIURL=http://prometheus.wk.local:9090 WK_TRACE_ENDPOINT=http://jaeger.wk.local:4318 \
+    TZ=Asia/Shanghai";
 
 /// Request for a WebSocket.
 const WS_UPGRADE_REQUEST: &[u8] =
@@ -63,17 +64,23 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         let run_options = run_options("foreign");
         fs::create_dir_all(run_options.volume.join("data"))?;
         fs::set_permissions(&run_options.volume, fs::Permissions::from_mode(0o700))?;
-        [run_options.volume.join("data"), run_options.volume.clone()].iter().try_for_each(|path| chown(path, Some(4321), Some(4321)))?;
+        [run_options.volume.join("data"), run_options.volume.clone()]
+            .iter()
+            .try_for_each(|path| chown(path, Some(4321), Some(4321)))?;
         start_and_stop(&image, &run_options)
     });
-    steps.run("a read-only root file system", || start_and_stop(&image, &RunOptions { read_only: true, ..run_options("read-only") }));
+    steps.run("a read-only root file system", || {
+        start_and_stop(&image, &RunOptions { read_only: true, ..run_options("read-only") })
+    });
     steps.run("a user of its own", || {
         let run_options = RunOptions { uid: 1234, read_only: true, ..run_options("user") };
         fs::create_dir(&run_options.volume)?;
         chown(&run_options.volume, Some(1234), Some(1234))?;
         start_and_stop(&image, &run_options)
     });
-    steps.run("the original's settings file, which only root may read", || test_config_file(&image, &run_options("settings")));
+    steps.run("the original's settings file, which only root may read", || {
+        test_config_file(&image, &run_options("settings"))
+    });
     steps.run("a profile that allows io_uring", || {
         let container_node = ContainerNode::start(&image, &RunOptions { io_uring: true, ..run_options("profile") })?;
         ensure!(!uses_epoll(&container_node)?, "the gateway does not use it");
@@ -104,9 +111,11 @@ fn stop_gracefully(container_node: &mut ContainerNode) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Tests a container with the settings of the original's compose file: start, health check, requests from outside, kill, restart and stop.
+/// Tests a container with the settings of the original's compose file: start, health check, requests from outside,
+/// kill, restart and stop.
 fn test_original_compose(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
-    let run_options = RunOptions { env: ORIGINAL_ENV.split_whitespace().map(str::to_owned).collect(), ..run_options.clone() };
+    let run_options =
+        RunOptions { env: ORIGINAL_ENV.split_whitespace().map(str::to_owned).collect(), ..run_options.clone() };
     // If the file to mount is missing, Docker creates a folder with its name.
     fs::create_dir_all(run_options.volume.join("wk.yaml"))?;
     let mut container_node = ContainerNode::start(build_image, &run_options)?;
@@ -117,8 +126,9 @@ fn test_original_compose(build_image: &Image, run_options: &RunOptions) -> anyho
     let status = String::from_utf8_lossy(&status).split_whitespace().collect::<Vec<_>>().join(" ");
     ensure!(status == "Uid: 5100 5100 5100 5100 CapEff: 0000000000000000", "the node has rights of root: {status}");
     ensure!(uses_epoll(&container_node)?, "`wkctl status` does not say that clients are served without io_uring");
-    container_node
-        .wait_until("`docker logs` shows what a daemon logs", |container_node| Ok(container_node.log().contains("accepting clients")))?;
+    container_node.wait_until("`docker logs` shows what a daemon logs", |container_node| {
+        Ok(container_node.log().contains("accepting clients"))
+    })?;
 
     check_ports(&container_node)?;
     let first = send_message(&container_node)?;
@@ -130,7 +140,10 @@ fn test_original_compose(build_image: &Image, run_options: &RunOptions) -> anyho
     drop(container_node);
     let container_node = ContainerNode::start(build_image, &run_options)?;
     let stored_message_ids = stored_message_ids(&container_node)?;
-    ensure!(stored_message_ids == [first, second], "stored are {stored_message_ids:?}, acknowledged were {first} and {second}");
+    ensure!(
+        stored_message_ids == [first, second],
+        "stored are {stored_message_ids:?}, acknowledged were {first} and {second}"
+    );
     Ok(())
 }
 
@@ -156,25 +169,32 @@ fn send_message(container_node: &ContainerNode) -> anyhow::Result<u64> {
     let channel = json!({ "channel_id": "g1", "channel_type": 2, "subscribers": ["ann", "ben"] });
     curl(container_node, "5001/channel", &["--data", &channel.to_string()])?;
     let message = json!({ "from_uid": "ben", "channel_id": "g1", "channel_type": 2, "payload": "aGVsbG8=" });
-    let response: Value = serde_json::from_str(&curl(container_node, "5001/message/send", &["--data", &message.to_string()])?)?;
+    let response: Value =
+        serde_json::from_str(&curl(container_node, "5001/message/send", &["--data", &message.to_string()])?)?;
     response.pointer("/data/message_id").and_then(Value::as_u64).with_context(|| format!("no id in {response}"))
 }
 
 /// Ids of the messages in the channel, oldest first.
 fn stored_message_ids(container_node: &ContainerNode) -> anyhow::Result<Vec<u64>> {
     let request = json!({ "login_uid": "ann", "channel_id": "g1", "channel_type": 2, "limit": 10, "pull_mode": 1 });
-    let response: Value = serde_json::from_str(&curl(container_node, "5001/channel/messagesync", &["--data", &request.to_string()])?)?;
-    let messages = response.get("messages").and_then(Value::as_array).with_context(|| format!("no messages in {response}"))?;
+    let response: Value =
+        serde_json::from_str(&curl(container_node, "5001/channel/messagesync", &["--data", &request.to_string()])?)?;
+    let messages =
+        response.get("messages").and_then(Value::as_array).with_context(|| format!("no messages in {response}"))?;
     Ok(messages.iter().filter_map(|message| message.get("message_id").and_then(Value::as_u64)).collect())
 }
 
-/// Tests a configuration file that is mounted like a secret, at the path where the original expects it. The node must use the addresses in
-/// the file. Its relative `rootDir`, as in the original's sample file, must end up on the volume.
+/// Tests a configuration file that is mounted like a secret, at the path where the original expects it. The node must
+/// use the addresses in the file. Its relative `rootDir`, as in the original's sample file, must end up on the volume.
 fn test_config_file(build_image: &Image, run_options: &RunOptions) -> anyhow::Result<()> {
     let file = run_options.volume.with_extension("yaml");
-    fs::write(&file, "mode: \"release\"\nrootDir: \"./wukongimdata\"\nhttpAddr: \"0.0.0.0:5009\"\nmanagerToken: secret\n")?;
+    fs::write(
+        &file,
+        "mode: \"release\"\nrootDir: \"./wukongimdata\"\nhttpAddr: \"0.0.0.0:5009\"\nmanagerToken: secret\n",
+    )?;
     fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
-    let container_node = ContainerNode::start(build_image, &RunOptions { config_file: Some(file), ..run_options.clone() })?;
+    let container_node =
+        ContainerNode::start(build_image, &RunOptions { config_file: Some(file), ..run_options.clone() })?;
     let response = curl(&container_node, "5009/health", &["--header", "token: secret"])?;
     ensure!(response.contains("ok"), "{response}");
     ensure!(run_options.volume.join("wukongimdata/data/cluster").is_dir(), "the data is not on the volume");
@@ -183,8 +203,11 @@ fn test_config_file(build_image: &Image, run_options: &RunOptions) -> anyhow::Re
 
 fn curl(container_node: &ContainerNode, port_and_path: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("curl");
-    command.args(["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--max-time", "20"]).args(arguments);
-    let output = command.arg(format!("http://{}:{port_and_path}", container_node.address())).output().context("run curl")?;
+    command
+        .args(["--silent", "--show-error", "--fail-with-body", "--noproxy", "*", "--max-time", "20"])
+        .args(arguments);
+    let output =
+        command.arg(format!("http://{}:{port_and_path}", container_node.address())).output().context("run curl")?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(output.status.success(), "{port_and_path}: {}{text}", String::from_utf8_lossy(&output.stderr));
     Ok(text)
@@ -194,8 +217,8 @@ fn curl(container_node: &ContainerNode, port_and_path: &str, arguments: &[&str])
 mod tests {
     use super::*;
 
-    /// Runs the entrypoint with a configuration that names folders on the volume, on another mount, and in the image. Then prints their
-    /// owners.
+    /// Runs the entrypoint with a configuration that names folders on the volume, on another mount, and in the image.
+    /// Then prints their owners.
     const ENTRYPOINT_TEST_SCRIPT: &str = r#"
         mkdir -p bin home/wukongim/old mounted image/old
         touch home/wukongim/old/file image/old/file
@@ -222,7 +245,10 @@ mod tests {
             .output()
             .unwrap();
         let (stderr, owners) = (String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
-        assert_eq!(owners, "home/wukongim/old/file 5100\nmounted/file 5100\nimage/old/file 0\nimage/new 5100\n", "{stderr}");
+        assert_eq!(
+            owners, "home/wukongim/old/file 5100\nmounted/file 5100\nimage/old/file 0\nimage/new 5100\n",
+            "{stderr}"
+        );
         assert!(stderr.contains("image/old is a folder of the image"), "{stderr}");
     }
 }

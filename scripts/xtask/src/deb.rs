@@ -1,5 +1,5 @@
-//! Builds the Debian package with programs, manual pages and completions. `cargo deb` packs it, and is installed from crates.io once per
-//! machine.
+//! Builds the Debian package with programs, manual pages and completions. `cargo deb` packs it, and is installed from
+//! crates.io once per machine.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -72,8 +72,13 @@ fn write_man_and_completions(bin_dir: &Path) -> anyhow::Result<()> {
     for program in ["wkctl", "wksupervisor"] {
         run_quiet(Command::new(bin_dir.join(program)).arg("man").arg(&man))?;
     }
-    for (program, shell) in ["wkctl", "wksupervisor"].into_iter().flat_map(|program| SHELLS.map(|shell| (program, shell))) {
-        let output = Command::new(bin_dir.join(program)).args(["completion", shell]).output().with_context(|| format!("run {program}"))?;
+    for (program, shell) in
+        ["wkctl", "wksupervisor"].into_iter().flat_map(|program| SHELLS.map(|shell| (program, shell)))
+    {
+        let output = Command::new(bin_dir.join(program))
+            .args(["completion", shell])
+            .output()
+            .with_context(|| format!("run {program}"))?;
         if !output.status.success() {
             bail!("{program} completion {shell} ended with {}", output.status);
         }
@@ -105,7 +110,8 @@ fn ensure_cargo_deb(root: &Path) -> anyhow::Result<PathBuf> {
     Ok(bin)
 }
 
-/// Takes the lock for `name`, so that parallel runs do not create it at the same time. The lock is held while the file is open.
+/// Takes the lock for `name`, so that parallel runs do not create it at the same time. The lock is held while the file
+/// is open.
 pub(crate) fn lock_cache(name: &str) -> anyhow::Result<File> {
     let dir = cache_dir()?;
     fs::create_dir_all(&dir)?;
@@ -117,6 +123,7 @@ pub(crate) fn lock_cache(name: &str) -> anyhow::Result<File> {
 /// Cache folder of this machine.
 pub(crate) fn cache_dir() -> anyhow::Result<PathBuf> {
     #[expect(clippy::disallowed_methods, reason = "variables of the shell, for tools")]
-    let dir = std::env::var("WK_CACHE").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cache/wukongim")));
+    let dir =
+        std::env::var("WK_CACHE").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cache/wukongim")));
     Ok(PathBuf::from(dir.context("no HOME")?))
 }

@@ -1,4 +1,5 @@
-//! Tests of whole nodes. Builds the programs once, prepares the SDKs, and runs the tests with the paths of both in the environment.
+//! Tests of whole nodes. Builds the programs once, prepares the SDKs, and runs the tests with the paths of both in the
+//! environment.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -66,7 +67,8 @@ pub(crate) fn storm(options: &StormOptions) -> anyhow::Result<()> {
     let bin_dir = build_programs(&root, Profile::from_release_flag(options.release), &[])?;
     let mut command = test_command(&root, "storm", options.release)?;
     command.env("WK_BIN_DIR", bin_dir).env("WK_PLUGINS_DIR", prepare_plugins(&root)?);
-    let numeric_vars = [("WK_STORM_SEED", options.seed), ("WK_STORM_ROUNDS", options.rounds), ("WK_STORM_LIMIT_MS", options.limit)];
+    let numeric_vars =
+        [("WK_STORM_SEED", options.seed), ("WK_STORM_ROUNDS", options.rounds), ("WK_STORM_LIMIT_MS", options.limit)];
     command.envs(numeric_vars.into_iter().filter_map(|(name, n)| Some((name, n?.to_string()))));
     let text_vars = [("WK_STORM_SCENARIO", &options.scenario), ("WK_STORM_FAULT", &options.fault)];
     command.envs(text_vars.into_iter().filter_map(|(name, value)| Some((name, value.as_ref()?))));
@@ -74,8 +76,8 @@ pub(crate) fn storm(options: &StormOptions) -> anyhow::Result<()> {
     run_verbose(&mut command)
 }
 
-/// Builds the `cargo test` command for one test program, ending with `--`. It selects the whole workspace, so that dependencies have the
-/// same features as with `cargo test --workspace` and are not built again.
+/// Builds the `cargo test` command for one test program, ending with `--`. It selects the whole workspace, so that
+/// dependencies have the same features as with `cargo test --workspace` and are not built again.
 fn test_command(root: &Path, name: &str, release: bool) -> anyhow::Result<Command> {
     let mut command = cargo(root)?;
     command.args(["test", "--workspace", "--test", name, "--features", "wk-node-tests/e2e"]);
@@ -99,13 +101,18 @@ pub(crate) fn prepare_plugins(root: &Path) -> anyhow::Result<String> {
 /// Runs a script that prepares a folder and prints its path in the last line.
 fn run_prepare_script(root: &Path, script: &str, variable: &str) -> anyhow::Result<String> {
     let progress = spinner(script);
-    let output = Command::new(root.join(script)).stderr(Stdio::inherit()).output().with_context(|| format!("run {script}"))?;
+    let output =
+        Command::new(root.join(script)).stderr(Stdio::inherit()).output().with_context(|| format!("run {script}"))?;
     progress.finish_and_clear();
     if !output.status.success() {
         bail!("{script} ended with {}", output.status);
     }
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let prefix = format!("export {variable}=");
-    let dir = text.lines().rev().find_map(|line| line.strip_prefix(&prefix)).with_context(|| format!("{script} names no folder"))?;
+    let dir = text
+        .lines()
+        .rev()
+        .find_map(|line| line.strip_prefix(&prefix))
+        .with_context(|| format!("{script} names no folder"))?;
     Ok(dir.to_owned())
 }

@@ -1,5 +1,5 @@
-//! Summarises failures from the output of all kinds of tests. `scripts/test` ends with this summary, because logs are often cut to their
-//! last lines.
+//! Summarises failures from the output of all kinds of tests. `scripts/test` ends with this summary, because logs are
+//! often cut to their last lines.
 
 use std::path::{Path, PathBuf};
 
@@ -9,8 +9,8 @@ use crate::steps::print_status;
 
 /// Maximum number of failures to show for one output.
 const SHOWN_MAX: usize = 20;
-/// First and last lines to show of one failure. The first say what failed, the last say why. Between them, a test may print the whole
-/// output of a node.
+/// First and last lines to show of one failure. The first say what failed, the last say why. Between them, a test may
+/// print the whole output of a node.
 const HEAD_LINES: usize = 6;
 const TAIL_LINES: usize = 8;
 /// Longest line. Unit: characters.
@@ -37,7 +37,8 @@ fn read(file: &Path) -> anyhow::Result<String> {
 fn summarize(output: &str) -> String {
     let lines: Vec<&str> = output.lines().collect();
     let (mut found, mut failure_start) = (Vec::new(), None);
-    // After its line "Summary", nextest repeats the names of the failed tests. If it is called again, a line "Starting" follows.
+    // After its line "Summary", nextest repeats the names of the failed tests. If it is called again, a line "Starting"
+    // follows.
     let mut in_summary = false;
     for (index, line) in lines.iter().enumerate() {
         in_summary = has_status(line, "Summary") || (in_summary && !has_status(line, "Starting"));
@@ -51,7 +52,8 @@ fn summarize(output: &str) -> String {
     }
     found.extend(failure_start.map(|start| abbreviate(&lines[start..])));
     if found.is_empty() {
-        let error = lines.windows(2).position(|pair| pair[0].starts_with("error") && pair[1].trim_start().starts_with("--> "));
+        let error =
+            lines.windows(2).position(|pair| pair[0].starts_with("error") && pair[1].trim_start().starts_with("--> "));
         return abbreviate(&lines[error.unwrap_or(lines.len().saturating_sub(HEAD_LINES + TAIL_LINES))..]);
     }
     let omitted = found.len().saturating_sub(SHOWN_MAX);
@@ -65,19 +67,23 @@ fn summarize(output: &str) -> String {
 /// Whether nextest reports this status in a line, as in `  TRY 1 FAIL [   0.1s] name`.
 fn has_status(line: &str, status: &str) -> bool {
     let mut words = line.split_whitespace().skip_while(|word| *word == "TRY" || word.parse::<u8>().is_ok());
-    words.next() == Some(status) && words.next().is_some_and(|word| word.starts_with('[') || word.parse::<u32>().is_ok())
+    words.next() == Some(status)
+        && words.next().is_some_and(|word| word.starts_with('[') || word.parse::<u32>().is_ok())
 }
 
 /// Whether a failure begins here: of a Rust test, of a page test, or of a check.
 fn is_failure_start(line: &str) -> bool {
     let fail_statuses = ["FAIL", "TIMEOUT", "TMT", "SIGABRT", "ABRT", "SIGSEGV", "SEGV"];
-    fail_statuses.iter().any(|status| has_status(line, status)) || line.starts_with("test at ") || line.starts_with("  FAIL  ")
+    fail_statuses.iter().any(|status| has_status(line, status))
+        || line.starts_with("test at ")
+        || line.starts_with("  FAIL  ")
 }
 
 /// Whether this line ends a failure, because something else begins.
 fn is_failure_end(line: &str) -> bool {
     let steps = ["  ok    ", "  ...   ", "  warn  ", "  FLAKY ", "────"];
-    steps.iter().any(|start| line.starts_with(start)) || ["PASS", "SLOW", "LEAK"].iter().any(|status| has_status(line, status))
+    steps.iter().any(|start| line.starts_with(start))
+        || ["PASS", "SLOW", "LEAK"].iter().any(|status| has_status(line, status))
 }
 
 /// Whether a line is one that the test harness prints around every test.
@@ -105,7 +111,9 @@ fn abbreviate(lines: &[&str]) -> String {
 
 /// Whether a line belongs to a backtrace that has begun: `  12: name` or `  at place`.
 fn is_backtrace_frame(text: &str) -> bool {
-    text.is_empty() || text.starts_with("at ") || text.split_once(": ").is_some_and(|(n, _)| n.bytes().all(|b| b.is_ascii_digit()))
+    text.is_empty()
+        || text.starts_with("at ")
+        || text.split_once(": ").is_some_and(|(n, _)| n.bytes().all(|b| b.is_ascii_digit()))
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
-//! Tests all ways to install and start a node: from source on a bare machine, from the folder of `cargo install`, and from the files of a
-//! release (package, archive, container image). Each time, two users of the published JavaScript client chat with each other.
+//! Tests all ways to install and start a node: from source on a bare machine, from the folder of `cargo install`, and
+//! from the files of a release (package, archive, container image). Each time, two users of the published JavaScript
+//! client chat with each other.
 //!
-//! The programs are built only once, by `scripts/up` in the first test. The development profile is enough, because speed is not tested.
+//! The programs are built only once, by `scripts/up` in the first test. The development profile is enough, because
+//! speed is not tested.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,18 +22,22 @@ mod machine;
 
 use machine::{BindMount, Machine};
 
-/// Checks the files of a release, installs the package with its dependencies, and starts the node as its own user, without systemd.
+/// Checks the files of a release, installs the package with its dependencies, and starts the node as its own user,
+/// without systemd.
 const PACKAGE_SCRIPT: &str = "export DEBIAN_FRONTEND=noninteractive
 cd /in && sha256sum --check --ignore-missing SHA256SUMS
 apt-get update -qq && apt-get install -y -qq --no-install-recommends ./wukongim_*.deb >/dev/null
 test -e /usr/share/doc/wukongim/LICENSE
-HOME=/var/lib/wukongim exec setpriv --reuid=wukongim --regid=wukongim --init-groups wksupervisor run --config /etc/wukongim/wukongim.yaml";
+HOME=/var/lib/wukongim exec setpriv --reuid=wukongim --regid=wukongim --init-groups wksupervisor run --config \
+/etc/wukongim/wukongim.yaml";
 /// Unpacks the archive and starts a node with the default settings.
-const ARCHIVE_SCRIPT: &str = "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
+const ARCHIVE_SCRIPT: &str =
+    "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
 cd /root && tar -xf /in/wukongim-*.tar.gz
 exec ./wukongim-*/usr/bin/wksupervisor run";
 /// Starts a node with the default settings, from the folder that `cargo install` fills.
-const CARGO_INSTALL_SCRIPT: &str = "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
+const CARGO_INSTALL_SCRIPT: &str =
+    "apt-get update -qq && apt-get install -y -qq --no-install-recommends libstdc++6 >/dev/null
 PATH=/root/.cargo/bin:$PATH exec wksupervisor run";
 
 /// Longest time until clients are accepted: with a build before it, and without.
@@ -78,25 +84,35 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     steps.run("the files of a release", || release::create_artifacts(profile, &target, &files));
     for (name, script) in [("its package, without systemd", PACKAGE_SCRIPT), ("its archive", ARCHIVE_SCRIPT)] {
         steps.run(name, || {
-            chat_test.run_on(&Machine::start(&rootfs, &[BindMount::read_only("/in", files.clone())], script, START_TIMEOUT)?)
+            chat_test.run_on(&Machine::start(
+                &rootfs,
+                &[BindMount::read_only("/in", files.clone())],
+                script,
+                START_TIMEOUT,
+            )?)
         });
     }
     steps.run("its image, with Docker's restrictions", || {
         let [_, _, image, _] = release::artifact_names();
         let image = Image::load(&files.join(image))?;
-        let container_node = ContainerNode::start(&image, &RunOptions { volume: work_dir.path().join("volume"), ..RunOptions::default() })?;
+        let container_node = ContainerNode::start(
+            &image,
+            &RunOptions { volume: work_dir.path().join("volume"), ..RunOptions::default() },
+        )?;
         chat_test.run_against(&format!("ws://{}:5200", container_node.address())).with_context(|| container_node.log())
     });
     steps.finish()
 }
 
-/// Script that starts a node from source. Source and target folder have the same paths as outside, because build results contain them.
+/// Script that starts a node from source. Source and target folder have the same paths as outside, because build
+/// results contain them.
 fn from_source_script(root: &Path, target: &Path, profile: Profile) -> String {
     let dev = if profile == Profile::Dev { " --dev" } else { "" };
     format!("CARGO_TARGET_DIR='{}' CARGO_INCREMENTAL=0 '{}/scripts/up' --detach{dev}", target.display(), root.display())
 }
 
-/// Folders of this machine that a build needs: source, Rust, crates, target folder, and RocksDB, which is built once per machine.
+/// Folders of this machine that a build needs: source, Rust, crates, target folder, and RocksDB, which is built once
+/// per machine.
 fn toolchain_binds(root: &Path, cache: &Path, target: &Path) -> anyhow::Result<Vec<BindMount>> {
     let home = |variable: &str, folder: &str| -> anyhow::Result<PathBuf> {
         #[expect(clippy::disallowed_methods, reason = "variables of the build, not of a daemon")]

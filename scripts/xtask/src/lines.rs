@@ -52,8 +52,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 }
 
 fn unpack(commit: &str, dest: &Path) -> anyhow::Result<()> {
-    let mut archive =
-        Command::new("git").current_dir(root()).args(["archive", commit]).stdout(Stdio::piped()).spawn().context("run git")?;
+    let mut archive = Command::new("git")
+        .current_dir(root())
+        .args(["archive", commit])
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("run git")?;
     let stdout = archive.stdout.take().context("git archive says nothing")?;
     let unpacked = Command::new("tar").arg("-x").current_dir(dest).stdin(stdout).status().context("run tar")?;
     ensure!(archive.wait()?.success() && unpacked.success(), "{commit} cannot be unpacked");
@@ -62,11 +66,14 @@ fn unpack(commit: &str, dest: &Path) -> anyhow::Result<()> {
 
 /// Sizes by crate. A file belongs to the nearest folder above it that has a `Cargo.toml`.
 fn sizes(sources: &[SourceFile], manifests: &[SourceFile]) -> BTreeMap<String, Size> {
-    let crates: BTreeSet<&str> = manifests.iter().filter_map(|manifest| manifest.path.strip_suffix("/Cargo.toml")).collect();
+    let crates: BTreeSet<&str> =
+        manifests.iter().filter_map(|manifest| manifest.path.strip_suffix("/Cargo.toml")).collect();
     let test_only_modules: BTreeSet<String> = sources.iter().flat_map(test_modules).collect();
     let mut sizes: BTreeMap<String, Size> = BTreeMap::new();
     for source_file in sources {
-        let Some(crate_dir) = Path::new(&source_file.path).ancestors().filter_map(Path::to_str).find(|dir| crates.contains(dir)) else {
+        let Some(crate_dir) =
+            Path::new(&source_file.path).ancestors().filter_map(Path::to_str).find(|dir| crates.contains(dir))
+        else {
             continue;
         };
         let relative = source_file.path.strip_prefix(crate_dir).unwrap_or_default();
@@ -74,9 +81,9 @@ fn sizes(sources: &[SourceFile], manifests: &[SourceFile]) -> BTreeMap<String, S
             || crate_dir.ends_with("/tests")
             || relative.ends_with("/tests.rs")
             || relative.contains("/tests/")
-            || test_only_modules
-                .iter()
-                .any(|module| source_file.path.strip_prefix(module.as_str()).is_some_and(|rest| rest.starts_with(['.', '/'])));
+            || test_only_modules.iter().any(|module| {
+                source_file.path.strip_prefix(module.as_str()).is_some_and(|rest| rest.starts_with(['.', '/']))
+            });
         sizes.entry(crate_dir.to_owned()).or_default().add(Size {
             code: if is_test_file { 0 } else { code_lines(&source_file.text) },
             tests: source_file.text.lines().filter(|line| is_test(line.trim())).count(),
@@ -95,12 +102,13 @@ fn test_modules(source_file: &SourceFile) -> Vec<String> {
     let stem = source_file.path.strip_suffix(".rs").unwrap_or(&source_file.path);
     let folder = ["/lib", "/main", "/mod"].iter().find_map(|root| stem.strip_suffix(root)).unwrap_or(stem);
     let lines: Vec<&str> = source_file.text.lines().map(str::trim).collect();
-    let declared = lines.windows(2).filter(|pair| pair[0] == "#[cfg(test)]").filter_map(|pair| pair[1].strip_suffix(';'));
+    let declared =
+        lines.windows(2).filter(|pair| pair[0] == "#[cfg(test)]").filter_map(|pair| pair[1].strip_suffix(';'));
     declared.filter_map(|item| item.rsplit_once("mod ")).map(|(_, name)| format!("{folder}/{name}")).collect()
 }
 
-/// Number of lines that are neither blank nor comments nor test code. The text is formatted, so an item ends at the first closing line with
-/// the same indentation.
+/// Number of lines that are neither blank nor comments nor test code. The text is formatted, so an item ends at the
+/// first closing line with the same indentation.
 fn code_lines(text: &str) -> usize {
     let (mut count, mut in_block_comment) = (0, false);
     let mut lines = text.lines();
@@ -133,7 +141,8 @@ mod tests {
 
     #[test]
     fn code_lines_exclude_blanks_comments_and_tests() {
-        let text = "//! Head.\n\nuse a::b;\n\n#[cfg(test)]\nmod late;\n/// What.\nfn f() {\n    g(); // why\n}\n\n#[cfg(test)]\nmod tests {\n    fn h() {}\n}\n";
+        let text = "//! Head.\n\nuse a::b;\n\n#[cfg(test)]\nmod late;\n/// What.\nfn f() {\n    g(); // why\n}\n\n\
+            #[cfg(test)]\nmod tests {\n    fn h() {}\n}\n";
         assert_eq!(code_lines(text), 4);
         assert_eq!(code_lines("/* a\n b */\nx\n#[cfg(test)]\npub(super) fn ready() -> A {\n    b()\n}\ny\n"), 2);
     }
@@ -149,6 +158,9 @@ mod tests {
             file("a/tests/it/main.rs", "#[tokio::test(start_paused = true)]\nx\n"),
         ];
         let sizes = sizes(&sources, &manifests);
-        assert_eq!((sizes["a"], sizes["a/b"]), (Size { code: 1, tests: 2, files: 3 }, Size { code: 2, tests: 0, files: 1 }));
+        assert_eq!(
+            (sizes["a"], sizes["a/b"]),
+            (Size { code: 1, tests: 2, files: 3 }, Size { code: 2, tests: 0, files: 1 })
+        );
     }
 }

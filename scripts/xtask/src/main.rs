@@ -1,7 +1,7 @@
 //! Builds, checks and tests the project. `cargo xtask --help` lists the commands.
 //!
-//! `check` only reads, and `fix` writes. Commands that take long show what they are doing. The project's own rules are in `rules`, one per
-//! file.
+//! `check` only reads, and `fix` writes. Commands that take long show what they are doing. The project's own rules are
+//! in `rules`, one per file.
 
 mod advisories;
 mod bench;

@@ -1,4 +1,5 @@
-//! Tables of all metrics in `docs/metrics.md`, generated from the registrations in the code. `fix` writes them, and `check` compares them.
+//! Tables of all metrics in `docs/metrics.md`, generated from the registrations in the code. `fix` writes them, and
+//! `check` compares them.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -63,20 +64,24 @@ pub(crate) fn check(root: &Path, sources: &[SourceFile]) -> anyhow::Result<()> {
 /// The present page, and the page as it should be.
 fn actual_and_expected(root: &Path, sources: &[SourceFile]) -> anyhow::Result<(String, String)> {
     let actual = fs::read_to_string(root.join(DOC_PATH)).with_context(|| format!("read {DOC_PATH}"))?;
-    let (handwritten, _) =
-        actual.split_once(GENERATED_MARKER).with_context(|| format!("{DOC_PATH} has lost the line {GENERATED_MARKER}"))?;
+    let (handwritten, _) = actual
+        .split_once(GENERATED_MARKER)
+        .with_context(|| format!("{DOC_PATH} has lost the line {GENERATED_MARKER}"))?;
     let mut tables = String::new();
     for (heading, files) in SECTIONS {
         write!(tables, "\n### {heading}\n\n| Name | Kind | Labels | Says |\n|---|---|---|---|\n")?;
         for path in *files {
-            let source_file =
-                sources.iter().find(|source_file| source_file.path == *path).with_context(|| format!("there is no {path}"))?;
+            let source_file = sources
+                .iter()
+                .find(|source_file| source_file.path == *path)
+                .with_context(|| format!("there is no {path}"))?;
             // Replace escaped quotes, because they do not end a string.
             let code = source_file.text.replace("\\\"", "'");
             let metrics = parse_metrics(&code);
             ensure!(!metrics.is_empty(), "no metric is found in {path}");
             for Metric { names, kind, labels, help } in metrics {
-                let quoted = |items: Vec<&str>| items.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ");
+                let quoted =
+                    |items: Vec<&str>| items.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", ");
                 writeln!(tables, "| {} | {kind} | {} | {help} |", quoted(names), quoted(labels))?;
             }
         }
@@ -89,11 +94,12 @@ fn actual_and_expected(root: &Path, sources: &[SourceFile]) -> anyhow::Result<(S
     Ok((actual, expected))
 }
 
-/// Finds the metrics that a file registers. A registration has a word for the kind, one or several names, the help text, and the labels. A
-/// label is a string, or a variable with the same name.
+/// Finds the metrics that a file registers. A registration has a word for the kind, one or several names, the help
+/// text, and the labels. A label is a string, or a variable with the same name.
 fn parse_metrics(code: &str) -> Vec<Metric<'_>> {
     let code = code.split("#[cfg(test)]").next().unwrap_or_default();
-    let tokens: Vec<Token<'_>> = code.lines().filter(|line| !line.trim_start().starts_with("//")).flat_map(tokenize).collect();
+    let tokens: Vec<Token<'_>> =
+        code.lines().filter(|line| !line.trim_start().starts_with("//")).flat_map(tokenize).collect();
     let mut found = Vec::new();
     let mut names = Vec::new();
     let mut kind = None;
@@ -105,7 +111,9 @@ fn parse_metrics(code: &str) -> Vec<Metric<'_>> {
                 continue;
             }
         };
-        if PREFIXES.iter().any(|prefix| text.starts_with(prefix)) && !text.contains(|c: char| !c.is_ascii_alphanumeric() && c != '_') {
+        if PREFIXES.iter().any(|prefix| text.starts_with(prefix))
+            && !text.contains(|c: char| !c.is_ascii_alphanumeric() && c != '_')
+        {
             names.push(text);
         } else if let Some(entry) = KINDS.iter().find(|(keyword, ..)| *keyword == text) {
             kind = Some(entry);

@@ -27,8 +27,8 @@ pub(crate) struct Options {
     retry: bool,
 }
 
-/// Arguments for the type checker. It checks the scripts as they are, without a build step. Scripts of a page can use the browser, and
-/// tests can also use Node.
+/// Arguments for the type checker. It checks the scripts as they are, without a build step. Scripts of a page can use
+/// the browser, and tests can also use Node.
 const TSC_ARGS: [&str; 12] = [
     "--noEmit",
     "--allowJs",
@@ -56,9 +56,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         command.args((!program.is_empty()).then(|| sdk.join(program)));
         command
     };
-    for (scripts, types) in [(find_scripts(&manager)?, ""), (find_scripts(&demo)?, ""), (find_scripts(&tests)?, "node")] {
+    for (scripts, types) in [(find_scripts(&manager)?, ""), (find_scripts(&demo)?, ""), (find_scripts(&tests)?, "node")]
+    {
         let mut command = node("node_modules/typescript/bin/tsc");
-        command.args(TSC_ARGS).arg("--typeRoots").arg(sdk.join("node_modules/@types")).args(["--types", types]).args(scripts);
+        command
+            .args(TSC_ARGS)
+            .arg("--typeRoots")
+            .arg(sdk.join("node_modules/@types"))
+            .args(["--types", types])
+            .args(scripts);
         run_verbose(&mut command)?;
     }
     let is_selected = |path: &PathBuf| {

@@ -1,5 +1,5 @@
-//! Builds programs with profile-guided optimisation. First, instrumented programs write profiles while a node does its most frequent work.
-//! These profiles then guide the compiler.
+//! Builds programs with profile-guided optimisation. First, instrumented programs write profiles while a node does its
+//! most frequent work. These profiles then guide the compiler.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,17 +35,21 @@ impl PgoTools {
             .join(PROFDATA_TOOL);
         let major = value("LLVM version:").and_then(|version| version.split('.').next()).unwrap_or_default();
         let installed = PathBuf::from(format!("{PROFDATA_TOOL}-{major}"));
-        let found = [bundled, installed].into_iter().find(|profdata| capture_stdout(Command::new(profdata).arg("--version")).is_ok());
+        let found = [bundled, installed]
+            .into_iter()
+            .find(|profdata| capture_stdout(Command::new(profdata).arg("--version")).is_ok());
         let profdata = found.with_context(|| {
             format!(
-                "{PROFDATA_TOOL} of LLVM {major} is missing: `rustup component add llvm-tools` installs it, as does the package llvm-{major}.\n\
+                "{PROFDATA_TOOL} of LLVM {major} is missing: `rustup component add llvm-tools` installs it, as does \
+                 the package llvm-{major}.\n\
                  `--plain` does not need it, but each message then needs 15 % more CPU time"
             )
         })?;
         Ok(Self { host, profdata })
     }
 
-    /// Collects profiles from a running node. Returns the environment variable with which cargo builds the optimised programs.
+    /// Collects profiles from a running node. Returns the environment variable with which cargo builds the optimised
+    /// programs.
     pub(crate) fn collect_profiles(&self, root: &Path, profile: Profile) -> anyhow::Result<(&'static str, String)> {
         let pgo_dir = target_dir(root).join("guided");
         let (raw_profiles, merged_profile) = (pgo_dir.join("notes"), pgo_dir.join("guide"));
@@ -55,7 +59,11 @@ impl PgoTools {
         print_status("building instrumented programs, collecting profiles under load, then building the release:");
         // Set the target explicitly, so that build scripts and macros are not instrumented.
         let flags = format!("-Cprofile-generate={}", raw_profiles.display());
-        let env = [("CARGO_TARGET_DIR", pgo_dir.display().to_string()), ("CARGO_BUILD_TARGET", self.host.clone()), ("RUSTFLAGS", flags)];
+        let env = [
+            ("CARGO_TARGET_DIR", pgo_dir.display().to_string()),
+            ("CARGO_BUILD_TARGET", self.host.clone()),
+            ("RUSTFLAGS", flags),
+        ];
         build(root, profile, &["wk-load"], &env)?;
         bench::run_pgo_workload(&bin_dir(&pgo_dir.join(&self.host), profile))?;
         run_quiet(Command::new(&self.profdata).arg("merge").arg("--output").arg(&merged_profile).arg(&raw_profiles))?;

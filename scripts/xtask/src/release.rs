@@ -1,5 +1,5 @@
-//! Creates the files of a release in one folder: Debian package, archive, container image, licences, checksums. `cargo xtask places`
-//! installs from them.
+//! Creates the files of a release in one folder: Debian package, archive, container image, licences, checksums.
+//! `cargo xtask places` installs from them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,8 @@ const CHECKSUM_FILE: &str = "SHA256SUMS";
 const ARCHIVE_SUFFIX: &str = ".tar.gz";
 /// Debian packages that are needed to build a release, in addition to Rust.
 const REQUIRED_PACKAGES: [&str; 6] = ["g++", "make", "libclang-dev", "dpkg-dev", "debootstrap", "buildah"];
-/// Newest usable C library: Debian 12, which the image uses, has glibc 2.36. Programs that were linked with a newer one do not start there.
+/// Newest usable C library: Debian 12, which the image uses, has glibc 2.36. Programs that were linked with a newer one
+/// do not start there.
 const GLIBC_MINOR_MAX: u32 = 36;
 
 #[derive(Debug, clap::Args)]
@@ -70,7 +71,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
 /// Checks the requirements of this machine before the build, which takes hours.
 fn check_prerequisites() -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "only root can build the container image: run this command as root");
-    let output = Command::new("dpkg-query").args(["-W", "-f=${db:Status-Status} ${Package}\n"]).args(REQUIRED_PACKAGES).output();
+    let output =
+        Command::new("dpkg-query").args(["-W", "-f=${db:Status-Status} ${Package}\n"]).args(REQUIRED_PACKAGES).output();
     let dpkg_status = output.context("a release is made on Debian 12: there is no dpkg-query")?.stdout;
     let missing_packages = missing_packages(&String::from_utf8_lossy(&dpkg_status));
     ensure!(
@@ -143,7 +145,10 @@ fn step(name: &str, step: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result
 /// Creates an archive with the files of the package, for systems without dpkg. Also copies the licences out of it.
 fn repack_as_archive(package: &Path, archive: &Path, licences: &Path) -> anyhow::Result<()> {
     let work_dir = tempfile::tempdir()?;
-    let name = archive.file_name().and_then(|name| name.to_str()?.strip_suffix(ARCHIVE_SUFFIX)).context("the archive has a name")?;
+    let name = archive
+        .file_name()
+        .and_then(|name| name.to_str()?.strip_suffix(ARCHIVE_SUFFIX))
+        .context("the archive has a name")?;
     let tree = work_dir.path().join(name);
     run_quiet(Command::new("dpkg-deb").arg("--extract").arg(package).arg(&tree))?;
     fs::copy(tree.join("usr/share/doc/wukongim").join(third_party::LICENSE_FILE), licences)?;
@@ -159,8 +164,10 @@ pub(crate) fn tar(from: &Path, files: &[&str], archive: &Path) -> anyhow::Result
 
 /// Writes the checksums of files in a folder, for `sha256sum --check`.
 fn write_checksums(folder: &Path, names: &[String]) -> anyhow::Result<()> {
-    let sums: Vec<String> =
-        names.iter().map(|name| anyhow::Ok(format!("{}  {name}\n", sha256(&folder.join(name))?))).collect::<Result<_, _>>()?;
+    let sums: Vec<String> = names
+        .iter()
+        .map(|name| anyhow::Ok(format!("{}  {name}\n", sha256(&folder.join(name))?)))
+        .collect::<Result<_, _>>()?;
     Ok(fs::write(folder.join(CHECKSUM_FILE), sums.concat())?)
 }
 
@@ -183,7 +190,13 @@ mod tests {
         let names = ["a b.deb", "c"].map(str::to_owned);
         names.iter().for_each(|name| fs::write(dir.path().join(name), name).unwrap());
         write_checksums(dir.path(), &names).unwrap();
-        let check = || Command::new("sha256sum").args(["--check", "--strict", CHECKSUM_FILE]).current_dir(dir.path()).output().unwrap();
+        let check = || {
+            Command::new("sha256sum")
+                .args(["--check", "--strict", CHECKSUM_FILE])
+                .current_dir(dir.path())
+                .output()
+                .unwrap()
+        };
         assert_eq!(String::from_utf8_lossy(&check().stdout), "a b.deb: OK\nc: OK\n");
         fs::write(dir.path().join("c"), "d").unwrap();
         assert!(!check().status.success());

@@ -60,8 +60,12 @@ pub(crate) fn ensure_rootfs(RootfsSpec { folder, packages, marker_file }: Rootfs
 /// First Debian mirror in the configuration of apt.
 fn mirror() -> String {
     let lists = fs::read_dir("/etc/apt/sources.list.d").into_iter().flatten().flatten().map(|entry| entry.path());
-    let text: String =
-        std::iter::once(PathBuf::from("/etc/apt/sources.list")).chain(lists).filter_map(|path| fs::read_to_string(path).ok()).collect();
-    let found = text.split_whitespace().find(|word| word.starts_with("http") && word.trim_end_matches('/').ends_with("/debian"));
+    let text: String = std::iter::once(PathBuf::from("/etc/apt/sources.list"))
+        .chain(lists)
+        .filter_map(|path| fs::read_to_string(path).ok())
+        .collect();
+    let found = text
+        .split_whitespace()
+        .find(|word| word.starts_with("http") && word.trim_end_matches('/').ends_with("/debian"));
     found.unwrap_or("http://deb.debian.org/debian").to_owned()
 }

@@ -6,6 +6,7 @@ pub(crate) mod features;
 pub(crate) mod file_length;
 pub(crate) mod layers;
 pub(crate) mod licences;
+pub(crate) mod line_width;
 pub(crate) mod references;
 pub(crate) mod released_tests;
 pub(crate) mod systemd_units;

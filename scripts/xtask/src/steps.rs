@@ -56,9 +56,13 @@ pub(crate) fn report(name: &str, started: Instant, outcome: &anyhow::Result<()>)
     }
 }
 
-/// Runs a test of a whole node. With `retry`, a failed test is repeated once. If it then passes, a line reports it as flaky in the same way
-/// as nextest does, and `scripts/test` lists it in its summary.
-pub(crate) fn run_with_retry(name: &str, retry: bool, mut test: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
+/// Runs a test of a whole node. With `retry`, a failed test is repeated once. If it then passes, a line reports it as
+/// flaky in the same way as nextest does, and `scripts/test` lists it in its summary.
+pub(crate) fn run_with_retry(
+    name: &str,
+    retry: bool,
+    mut test: impl FnMut() -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     match test() {
         Err(err) if retry => print_status(&format!("  FAIL  {name}, first attempt\n{err:#}")),
         outcome => return outcome,
@@ -74,14 +78,15 @@ pub(crate) fn spinner(name: &str) -> ProgressBar {
         print_status(&format!("  ...   {name}"));
         return ProgressBar::hidden();
     }
-    let style = ProgressStyle::with_template("  {spinner} {msg} {elapsed}").unwrap_or_else(|_| ProgressStyle::default_spinner());
+    let style = ProgressStyle::with_template("  {spinner} {msg} {elapsed}")
+        .unwrap_or_else(|_| ProgressStyle::default_spinner());
     let bar = ProgressBar::new_spinner().with_style(style).with_message(name.to_owned());
     bar.enable_steady_tick(Duration::from_millis(120));
     bar
 }
 
-/// Creates a `cargo` command that runs in the root of the tree. It links the RocksDB library from `scripts/rocksdb`, unless
-/// `ROCKSDB_LIB_DIR` is set. Otherwise RocksDB would be compiled again for each target folder.
+/// Creates a `cargo` command that runs in the root of the tree. It links the RocksDB library from `scripts/rocksdb`,
+/// unless `ROCKSDB_LIB_DIR` is set. Otherwise RocksDB would be compiled again for each target folder.
 pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
     let mut command = Command::new("cargo");
     command.current_dir(root);
@@ -94,8 +99,8 @@ pub(crate) fn cargo(root: &Path) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-/// Folder of the RocksDB library. The script prints `export ROCKSDB_LIB_DIR='...' ROCKSDB_STATIC=1`, and its progress goes to standard
-/// error.
+/// Folder of the RocksDB library. The script prints `export ROCKSDB_LIB_DIR='...' ROCKSDB_STATIC=1`, and its progress
+/// goes to standard error.
 fn rocksdb_lib_dir(root: &Path) -> Option<String> {
     let output = Command::new(root.join("scripts/rocksdb")).stderr(Stdio::inherit()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();

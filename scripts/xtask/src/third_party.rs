@@ -1,4 +1,5 @@
-//! Collects the licences of all code that is linked into the programs of a node, because published files must contain them.
+//! Collects the licences of all code that is linked into the programs of a node, because published files must contain
+//! them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,7 +17,8 @@ pub(crate) const LICENSE_FILE: &str = "LICENSE-THIRD-PARTY";
 /// Licences of Rust's standard library, as an HTML page of the toolchain.
 const STD_LICENSE_PATH: &str = "share/doc/rust/COPYRIGHT-library.html";
 /// HTML entities, and the characters that they stand for.
-const HTML_ENTITIES: [(&str, &str); 5] = [("&#34;", "\""), ("&#39;", "'"), ("&#60;", "<"), ("&#62;", ">"), ("&#38;", "&")];
+const HTML_ENTITIES: [(&str, &str); 5] =
+    [("&#34;", "\""), ("&#39;", "'"), ("&#60;", "<"), ("&#62;", ">"), ("&#38;", "&")];
 /// Prefixes of the names of licence files, in lower case.
 const LICENSE_PREFIXES: [&str; 6] = ["license", "licence", "copying", "copyright", "notice", "unlicense"];
 /// Crates that contain sources of other projects, and the licence files that apply to them.
@@ -37,13 +39,15 @@ pub(crate) fn write(root: &Path, folder: &Path) -> anyhow::Result<()> {
     fs::create_dir_all(folder)?;
     fs::copy(root.join("LICENSE"), folder.join("LICENSE"))?;
     let mut contents = render_licenses(root, &Metadata::load(root)?)?;
-    let sysroot = Command::new("rustc").args(["--print", "sysroot"]).current_dir(root).output().context("run rustc")?.stdout;
+    let sysroot =
+        Command::new("rustc").args(["--print", "sysroot"]).current_dir(root).output().context("run rustc")?.stdout;
     let std_license = Path::new(String::from_utf8_lossy(&sysroot).trim()).join(STD_LICENSE_PATH);
     match fs::read_to_string(&std_license) {
         Ok(page) => contents += &format!("{SEPARATOR}{}\n", html_to_text(&page)),
-        Err(_) => {
-            print_status(&format!("  warn  the licences of Rust's standard library are left out: there is no {}", std_license.display()))
-        }
+        Err(_) => print_status(&format!(
+            "  warn  the licences of Rust's standard library are left out: there is no {}",
+            std_license.display()
+        )),
     }
     Ok(fs::write(folder.join(LICENSE_FILE), contents)?)
 }
@@ -60,17 +64,22 @@ fn html_to_text(page: &str) -> String {
 /// A list of the crates, then each licence text once, with the names of its crates.
 fn render_licenses(root: &Path, metadata: &Metadata) -> anyhow::Result<String> {
     let linked = metadata.linked_into(&NODE_PACKAGES);
-    let mut packages: Vec<&Package> = metadata.packages.iter().filter(|package| linked.contains(package.id.as_str())).collect();
+    let mut packages: Vec<&Package> =
+        metadata.packages.iter().filter(|package| linked.contains(package.id.as_str())).collect();
     packages.retain(|package| !metadata.workspace_members.contains(&package.id));
     packages.sort_by(|a, b| (&a.name, &a.version).cmp(&(&b.name, &b.version)));
-    let mut list =
-        String::from("The programs of WuKongIM in Rust contain the following. The texts of the licences come after the list.\n\n");
+    let mut list = String::from(
+        "The programs of WuKongIM in Rust contain the following. The texts of the licences come after the list.\n\n",
+    );
     // Compare texts by their words, because line ends and indentation differ.
     let mut texts: BTreeMap<String, (String, Vec<String>)> = BTreeMap::new();
     for package in &packages {
         let name = format!("{} {}", package.name, package.version);
-        list +=
-            &format!("{name}: {}, {}\n", package.license.as_deref().unwrap_or("see below"), package.repository.as_deref().unwrap_or("-"));
+        list += &format!(
+            "{name}: {}, {}\n",
+            package.license.as_deref().unwrap_or("see below"),
+            package.repository.as_deref().unwrap_or("-")
+        );
         for text in license_texts(root, package, &packages).with_context(|| name.clone())? {
             let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
             texts.entry(words).or_insert_with(|| (text, Vec::new())).1.push(name.clone());
@@ -84,7 +93,9 @@ fn render_licenses(root: &Path, metadata: &Metadata) -> anyhow::Result<String> {
 
 /// Licence texts in the folder of a crate. If it has none, those of another crate from the same repository.
 fn license_texts(root: &Path, package: &Package, packages: &[&Package]) -> anyhow::Result<Vec<String>> {
-    let read = |path: &Path| Ok(String::from_utf8_lossy(&fs::read(path).with_context(|| path.display().to_string())?).into_owned());
+    let read = |path: &Path| {
+        Ok(String::from_utf8_lossy(&fs::read(path).with_context(|| path.display().to_string())?).into_owned())
+    };
     let mut texts = license_files(package)?;
     let siblings = packages.iter().filter(|other| other.repository.is_some() && other.repository == package.repository);
     for sibling in siblings {
@@ -108,7 +119,8 @@ fn license_files(package: &Package) -> anyhow::Result<Vec<PathBuf>> {
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
         path.is_file() && LICENSE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
     };
-    let mut files: Vec<PathBuf> = fs::read_dir(package.folder())?.flatten().map(|entry| entry.path()).filter(is_license).collect();
+    let mut files: Vec<PathBuf> =
+        fs::read_dir(package.folder())?.flatten().map(|entry| entry.path()).filter(is_license).collect();
     files.sort();
     Ok(files)
 }
@@ -128,10 +140,16 @@ mod tests {
         let text = render_licenses(&root(), &Metadata::load(&root()).unwrap()).unwrap();
         let (list, texts) = text.split_once(SEPARATOR).unwrap();
         for part in ["tokio 1.", "librocksdb-sys 0.", "lz4-sys 1.", "zstd-sys 2.", "openraft 0."] {
-            let line = list.lines().find(|line| line.starts_with(part)).unwrap_or_else(|| panic!("{part} is not in the list"));
+            let line =
+                list.lines().find(|line| line.starts_with(part)).unwrap_or_else(|| panic!("{part} is not in the list"));
             let name = line.split(": ").next().unwrap();
             assert!(
-                texts.split(SEPARATOR).any(|text| text.lines().next().unwrap().split(", ").any(|listed| listed == name)),
+                texts.split(SEPARATOR).any(|text| text
+                    .lines()
+                    .next()
+                    .unwrap()
+                    .split(", ")
+                    .any(|listed| listed == name)),
                 "{name} has no text"
             );
         }

@@ -103,7 +103,11 @@ impl Metadata {
                 continue;
             }
             let deps = nodes.get(id).map_or(&[][..], |node| &node.deps);
-            stack.extend(deps.iter().filter(|dep| dep.dep_kinds.iter().any(|kind| kind.kind.is_none())).map(|dep| dep.pkg.as_str()));
+            stack.extend(
+                deps.iter()
+                    .filter(|dep| dep.dep_kinds.iter().any(|kind| kind.kind.is_none()))
+                    .map(|dep| dep.pkg.as_str()),
+            );
         }
         visited
     }

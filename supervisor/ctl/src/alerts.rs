@@ -1,4 +1,5 @@
-//! `wkctl alerts` and `wkctl alert test`: lists and tests the receivers that the api notifies when an operator has to act.
+//! `wkctl alerts` and `wkctl alert test`: lists and tests the receivers that the api notifies when an operator has to
+//! act.
 
 use std::path::Path;
 
@@ -16,14 +17,23 @@ use crate::report::{plain_table, render};
 use crate::webhooks::{await_response, print_test_result, sanitize};
 use crate::{daemon_client, json};
 
-pub(crate) async fn connect(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<AlertsClient<Channel>, Failure> {
+pub(crate) async fn connect(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    env: &Env,
+) -> Result<AlertsClient<Channel>, Failure> {
     Ok(AlertsClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?))
 }
 
 /// Names and kinds, for completion. Empty if the api does not answer.
-pub(crate) async fn completion_names(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
+pub(crate) async fn completion_names(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    env: &Env,
+) -> Vec<(String, String)> {
     let Ok(mut api) = connect(runtime_dir, node, env).await else { return Vec::new() };
-    let receivers = api.list(pb::ListAlertsRequest {}).await.map(|reply| reply.into_inner().receivers).unwrap_or_default();
+    let receivers =
+        api.list(pb::ListAlertsRequest {}).await.map(|reply| reply.into_inner().receivers).unwrap_or_default();
     receivers.into_iter().map(|receiver| (receiver.name, receiver.kind)).collect()
 }
 
@@ -36,7 +46,11 @@ pub(crate) async fn list(mut api: AlertsClient<Channel>, output: Output) -> Resu
 }
 
 /// `wkctl alert …`.
-pub(crate) async fn run(mut api: AlertsClient<Channel>, command: &AlertCommand, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(
+    mut api: AlertsClient<Channel>,
+    command: &AlertCommand,
+    output: Output,
+) -> Result<Exit, Failure> {
     let AlertCommand::Test { receiver } = command;
     let reply = await_response(api.test(pb::TestRequest { name: receiver.clone() })).await?;
     print_test_result(receiver, &reply, output)
@@ -52,7 +66,8 @@ fn render_table(receivers: &[pb::AlertReceiver]) -> String {
     }
     let mut table = plain_table(&["RECEIVER", "KIND", "LAST TOLD", "ERROR"], 4);
     for receiver in receivers {
-        let last_notified = i64::try_from(receiver.told_ms).ok().filter(|ms| *ms > 0).map_or_else(|| "-".to_owned(), format_utc);
+        let last_notified =
+            i64::try_from(receiver.told_ms).ok().filter(|ms| *ms > 0).map_or_else(|| "-".to_owned(), format_utc);
         table.add_row(vec![receiver.name.clone(), receiver.kind.clone(), last_notified, sanitize(&receiver.error)]);
     }
     render(&table)
@@ -64,8 +79,12 @@ mod tests {
 
     #[test]
     fn table_shows_last_delivery_and_error() {
-        let receiver =
-            |name: &str, told_ms, error: &str| pb::AlertReceiver { name: name.into(), kind: "mail".into(), told_ms, error: error.into() };
+        let receiver = |name: &str, told_ms, error: &str| pb::AlertReceiver {
+            name: name.into(),
+            kind: "mail".into(),
+            told_ms,
+            error: error.into(),
+        };
         let text = render_table(&[receiver("ops", 1_797_854_400_000, ""), receiver("boss", 0, "mail: 550")]);
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
         assert_eq!(rows[2], ["boss", "mail", "-", "mail:", "550"]);

@@ -19,9 +19,13 @@ pub(crate) async fn run(mut client: Client, view: AnalyzeView, output: Output) -
     let Some(last) = starts.first() else { return Err(Failure::new(Exit::NotRunning, "no start has completed yet")) };
     let table = || match view {
         AnalyzeView::Table => {
-            let earlier_totals: Vec<String> = starts.iter().skip(1).map(|s| format!("{} ms", micros_as_ms(s.total_us))).collect();
-            let footer =
-                if earlier_totals.is_empty() { String::new() } else { format!("\nstarts before it: {}", earlier_totals.join(", ")) };
+            let earlier_totals: Vec<String> =
+                starts.iter().skip(1).map(|s| format!("{} ms", micros_as_ms(s.total_us))).collect();
+            let footer = if earlier_totals.is_empty() {
+                String::new()
+            } else {
+                format!("\nstarts before it: {}", earlier_totals.join(", "))
+            };
             format!("{}{footer}", report::timing_table(last))
         }
         AnalyzeView::Blame => render_blame(last),
@@ -40,7 +44,12 @@ fn render_blame(timing: &pb::Timing) -> String {
 fn render_critical_chain(timing: &pb::Timing) -> String {
     let format_row = |(depth, (from_us, row)): (usize, (u64, &pb::TimingRow))| {
         let indent = if depth == 0 { String::new() } else { format!("{}└─", "  ".repeat(depth - 1)) };
-        format!("{indent}{} @{} ms +{} ms", row.name, micros_as_ms(row.ready_at_us), micros_as_ms(row.ready_at_us - from_us))
+        format!(
+            "{indent}{} @{} ms +{} ms",
+            row.name,
+            micros_as_ms(row.ready_at_us),
+            micros_as_ms(row.ready_at_us - from_us)
+        )
     };
     let lines: Vec<String> = report::critical_path(timing).into_iter().rev().enumerate().map(format_row).collect();
     format!(
@@ -76,7 +85,11 @@ fn render_plot(timing: &pb::Timing, width: Option<usize>) -> String {
     let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().collect();
     rows.sort_by_key(|row| row.ready_at_us);
     let lines: Vec<String> = rows.into_iter().map(format_row).collect();
-    format!("{}\n= works, - waits for others, * decided the total of {} ms", lines.join("\n"), micros_as_ms(timing.total_us))
+    format!(
+        "{}\n= works, - waits for others, * decided the total of {} ms",
+        lines.join("\n"),
+        micros_as_ms(timing.total_us)
+    )
 }
 
 #[cfg(test)]

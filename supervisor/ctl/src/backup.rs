@@ -1,5 +1,5 @@
-//! `wkctl backup`: writes a backup of the whole node to one file. The cluster daemon sends the data. The command only reports success if
-//! the file is complete.
+//! `wkctl backup`: writes a backup of the whole node to one file. The cluster daemon sends the data. The command only
+//! reports success if the file is complete.
 
 pub(crate) mod folder;
 pub(crate) mod partial_file;
@@ -54,7 +54,9 @@ impl Target {
     fn from_arg(arg: &Path) -> Result<Self, Failure> {
         if arg == Path::new("-") {
             return match io::stdout().is_terminal() {
-                true => Err(Failure::new(Exit::Usage, "a backup cannot be written to a terminal: wkctl backup - > FILE")),
+                true => {
+                    Err(Failure::new(Exit::Usage, "a backup cannot be written to a terminal: wkctl backup - > FILE"))
+                }
                 false => Ok(Self::Stdout),
             };
         }
@@ -65,7 +67,9 @@ impl Target {
         // Resolve a symbolic link instead of replacing it, so that it points to the new backup.
         let path = fs::canonicalize(arg).or_else(|_| std::path::absolute(arg))?;
         match fs::metadata(&path) {
-            Ok(metadata) if !metadata.is_file() => Err(Failure::new(Exit::Usage, format!("{} is no file", path.display()))),
+            Ok(metadata) if !metadata.is_file() => {
+                Err(Failure::new(Exit::Usage, format!("{} is no file", path.display())))
+            }
             _ => Ok(Self::File(path)),
         }
     }
@@ -89,12 +93,14 @@ pub(crate) async fn run(
     let target = Target::from_arg(&args.to)?;
     let target_folder = match &target {
         Target::Folder(folder) => Some(folder),
-        _ if args.keep.is_some() => return Err(Failure::new(Exit::Usage, "--keep needs a folder: wkctl backup FOLDER/ --keep N")),
+        _ if args.keep.is_some() => {
+            return Err(Failure::new(Exit::Usage, "--keep needs a folder: wkctl backup FOLDER/ --keep N"));
+        }
         _ => None,
     };
     let base = args.since.as_deref().map(folder::find_full_backup).transpose()?;
-    let mut cluster =
-        AdminClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let mut cluster = AdminClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await?)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let parts = {
         let mut call = pin!(cluster.backup(build_request(args, base.as_ref())));
         match timeout(WAIT_WARNING_DELAY, call.as_mut()).await {
@@ -107,7 +113,8 @@ pub(crate) async fn run(
     };
     let parts = parts.map_err(|status| status_failure(&status))?.into_inner();
     let completed = receive(parts, &target, base.as_ref(), output).await?;
-    let record_request = BackupKeptRequest { moment_ms: completed.moment_ms, bytes: completed.bytes, full: base.is_none() };
+    let record_request =
+        BackupKeptRequest { moment_ms: completed.moment_ms, bytes: completed.bytes, full: base.is_none() };
     if let Err(status) = cluster.backup_kept(record_request).await {
         warn(&format!("the backup is complete, but the node could not record it: {}", status.message()));
     }
@@ -123,8 +130,9 @@ pub(crate) async fn run(
 }
 
 fn build_request(args: &BackupArgs, base: Option<&Backup>) -> BackupRequest {
-    let sst_names =
-        |base: &Backup| base.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect();
+    let sst_names = |base: &Backup| {
+        base.manifest.files.iter().filter(|file| file.name.ends_with(".sst")).map(|file| file.name.clone()).collect()
+    };
     BackupRequest {
         have: base.map(sst_names).unwrap_or_default(),
         have_cluster: base.map(|base| base.manifest.cluster.clone()).unwrap_or_default(),
@@ -145,7 +153,9 @@ impl Sink {
         let path = match target {
             // Write without the line buffer of the standard library.
             Target::Stdout => {
-                return Ok(Self::Stdout(io::stdout().as_fd().try_clone_to_owned().map_err(|err| stdout_failure(&err))?.into()));
+                return Ok(Self::Stdout(
+                    io::stdout().as_fd().try_clone_to_owned().map_err(|err| stdout_failure(&err))?.into(),
+                ));
             }
             Target::File(path) => path.clone(),
             Target::Folder(folder) => {
@@ -167,8 +177,8 @@ impl Sink {
         }
     }
 
-    /// Waits for a signal to end early. When writing to standard output there is nothing to clean up, so Ctrl-C just ends this process.
-    /// Cancel-safe.
+    /// Waits for a signal to end early. When writing to standard output there is nothing to clean up, so Ctrl-C just
+    /// ends this process. Cancel-safe.
     async fn wait_for_signal(&mut self) {
         match self {
             Self::Stdout(_) => std::future::pending().await,
@@ -198,19 +208,24 @@ impl Sink {
     }
 }
 
-/// Refuses an incremental backup that does not match its full backup. This happens if the node reused file names for other contents.
+/// Refuses an incremental backup that does not match its full backup. This happens if the node reused file names for
+/// other contents.
 fn verify_against_base(backup: Backup, base: Option<&Backup>) -> Result<Backup, Failure> {
     match base {
         Some(base) if check_increment_base(&base.manifest, &backup.manifest).is_err() => {
             let base = base.path.display();
-            let text = format!("the data of this node were set back after {base} was made, so it cannot be the base: make a full backup");
+            let text = format!(
+                "the data of this node were set back after {base} was made, so it cannot be the base: make a full \
+                 backup"
+            );
             Err(Failure::new(Exit::Usage, text))
         }
         _ => Ok(backup),
     }
 }
 
-/// Writes the received data. Creates no file before the first piece has arrived. `base`: full backup to which an increment belongs.
+/// Writes the received data. Creates no file before the first piece has arrived. `base`: full backup to which an
+/// increment belongs.
 async fn receive(
     mut parts: impl Stream<Item = Result<BackupPart, Status>> + Unpin,
     target: &Target,
@@ -270,11 +285,14 @@ fn status_failure(status: &Status) -> Failure {
         Code::FailedPrecondition | Code::InvalidArgument => Failure::new(Exit::Usage, message),
         Code::PermissionDenied => Failure::new(Exit::Denied, message),
         Code::Unimplemented => {
-            let text = "the cluster daemon that runs is older than this wkctl and makes no backups: `wkctl roll cluster`";
+            let text =
+                "the cluster daemon that runs is older than this wkctl and makes no backups: `wkctl roll cluster`";
             Failure::new(Exit::Bug, text)
         }
         Code::Unavailable | Code::Cancelled | Code::Unknown => {
-            let text = format!("the cluster daemon does not answer ({message}), and nothing is kept: look at `wkctl why cluster`");
+            let text = format!(
+                "the cluster daemon does not answer ({message}), and nothing is kept: look at `wkctl why cluster`"
+            );
             Failure::new(Exit::Unreachable, text)
         }
         _ => Failure::new(Exit::Incomplete, message),
@@ -287,12 +305,23 @@ fn warn(text: &str) {
     writeln!(io::stderr(), "wkctl: {text}").unwrap_or_default();
 }
 
-fn print_result(completed: &CompletedBackup, is_full: bool, deleted: &[PathBuf], output: Output) -> Result<(), Failure> {
+fn print_result(
+    completed: &CompletedBackup,
+    is_full: bool,
+    deleted: &[PathBuf],
+    output: Output,
+) -> Result<(), Failure> {
     let path = completed.path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string());
     let (time_ms, size) = (i64::try_from(completed.moment_ms).unwrap_or(i64::MAX), format_bytes(completed.bytes));
     let deleted_text = if deleted.is_empty() { String::new() } else { format!("; {} older deleted", deleted.len()) };
-    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": completed.moment_ms, "full": is_full, "deleted": deleted });
-    let text = json::render_line(output, &value, &format!("{path}: {size}, all data as of {}{deleted_text}", format_utc(time_ms)), &path);
+    let value = json!({ "file": path, "bytes": completed.bytes, "moment_ms": completed.moment_ms, "full": is_full,
+        "deleted": deleted });
+    let text = json::render_line(
+        output,
+        &value,
+        &format!("{path}: {size}, all data as of {}{deleted_text}", format_utc(time_ms)),
+        &path,
+    );
     // With `-`, standard output contains the backup.
     if completed.path.is_none() {
         writeln!(io::stderr(), "{text}").unwrap_or_default()
@@ -316,7 +345,10 @@ impl LastBackup {
         let age_ms = now_ms.saturating_sub(self.moment_ms);
         match self.moment_ms {
             0 => ("no backup: `wkctl backup FILE` makes one".to_owned(), false),
-            _ => (format!("last backup {} ago, {}", format_duration(age_ms), format_bytes(self.bytes)), age_ms < STALE_AFTER_MS),
+            _ => (
+                format!("last backup {} ago, {}", format_duration(age_ms), format_bytes(self.bytes)),
+                age_ms < STALE_AFTER_MS,
+            ),
         }
     }
 }

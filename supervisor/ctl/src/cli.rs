@@ -22,7 +22,8 @@ use crate::time_arg::parse_past_time;
 
 /// Controls a WuKongIM node.
 #[derive(Debug, Parser)]
-#[command(name = "wkctl", version, about = "Controls a WuKongIM node", max_term_width = 100, after_help = help::EXIT_CODES)]
+#[command(name = "wkctl", version, about = "Controls a WuKongIM node", max_term_width = 100,
+    after_help = help::EXIT_CODES)]
 pub struct Cli {
     /// Runtime folder of the node, or the folder above it
     #[arg(long, global = true, value_name = "DIR")]
@@ -108,7 +109,8 @@ pub(crate) enum Command {
     Top,
     /// Starts the node, or the named daemons
     ///
-    /// Also starts the daemons that they require. Without names, starts the installed systemd unit if no supervisor runs.
+    /// Also starts the daemons that they require. Without names, starts the installed systemd unit if no supervisor
+    /// runs.
     Start {
         /// Daemons or instances
         names: Vec<String>,
@@ -147,8 +149,8 @@ pub(crate) enum Command {
     },
     /// Restarts the node, or the named daemons
     ///
-    /// Named daemons restart one after another. Without names, the whole node stops and starts, which disconnects all clients;
-    /// `wkctl roll` keeps them connected.
+    /// Named daemons restart one after another. Without names, the whole node stops and starts, which disconnects all
+    /// clients; `wkctl roll` keeps them connected.
     Restart {
         /// Daemons or instances
         names: Vec<String>,
@@ -177,7 +179,8 @@ pub(crate) enum Command {
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
         max_unavailable: Option<u32>,
         /// Add N workers to each pool during its roll, so that the configured number is always ready
-        #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u32).range(0..=63))]
+        #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true,
+            value_parser = clap::value_parser!(u32).range(0..=63))]
         surge: u32,
         /// Stop after the first N instances, and print the command that continues
         #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
@@ -442,7 +445,8 @@ pub(crate) enum NodesCommand {
 /// Commands about conversations.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConversationsCommand {
-    /// Creates missing conversations, with all messages marked as read; the job continues if this command is interrupted
+    /// Creates missing conversations, with all messages marked as read; the job continues if this command is
+    /// interrupted
     Rebuild,
 }
 

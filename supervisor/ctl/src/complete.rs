@@ -1,5 +1,6 @@
-//! Shell completion. The shells call `wkctl complete LINE`. Commands and options come from the definitions in [`crate::cli`], through
-//! `clap_complete`. Names come from the running node. Nothing is printed to standard error. Without a supervisor, only the fixed names are offered.
+//! Shell completion. The shells call `wkctl complete LINE`. Commands and options come from the definitions in
+//! [`crate::cli`], through `clap_complete`. Names come from the running node. Nothing is printed to standard error.
+//! Without a supervisor, only the fixed names are offered.
 
 use std::ffi::OsStr;
 use std::io::{self, Write};
@@ -33,11 +34,12 @@ pub(crate) fn script(shell: Shell) -> &'static str {
     }
 }
 
-/// Prints the candidates for the end of `line`, one a line, with the help text after a tab. `word_breaks`: word break characters of bash, which
-/// replaces only the text after the last of them and wants no help texts.
+/// Prints the candidates for the end of `line`, one a line, with the help text after a tab. `word_breaks`: word break
+/// characters of bash, which replaces only the text after the last of them and wants no help texts.
 pub(crate) async fn run(line: &str, word_breaks: Option<&str>, env: &Env) -> Result<Exit, Failure> {
     let words = split_words(line);
-    let (word, previous_words) = words.split_last().map_or(("", &[][..]), |(word, previous_words)| (word, previous_words));
+    let (word, previous_words) =
+        words.split_last().map_or(("", &[][..]), |(word, previous_words)| (word, previous_words));
     let mut candidates = clap_candidates(&words);
     if let Some((prefix, kind)) = candidates.iter().find_map(|(value, _)| value.split_once(':')) {
         if matches!(kind, "files" | "directories") {
@@ -45,7 +47,9 @@ pub(crate) async fn run(line: &str, word_breaks: Option<&str>, env: &Env) -> Res
             writeln!(io::stdout(), ":{kind}")?;
             return Ok(Exit::Success);
         }
-        let names = tokio::time::timeout(TIMEOUT, dynamic_names(kind, &words, env)).await.unwrap_or_else(|_| static_names(kind));
+        let names = tokio::time::timeout(TIMEOUT, dynamic_names(kind, &words, env))
+            .await
+            .unwrap_or_else(|_| static_names(kind));
         candidates = names
             .into_iter()
             .filter(|(name, _)| !previous_words.contains(name))
@@ -62,7 +66,8 @@ pub(crate) async fn run(line: &str, word_breaks: Option<&str>, env: &Env) -> Res
     Ok(Exit::Success)
 }
 
-/// Candidates for the last word, according to the definitions. A value such as `:plugins` is a placeholder for names that [`known`] returns.
+/// Candidates for the last word, according to the definitions. A value such as `:plugins` is a placeholder for names
+/// that [`known`] returns.
 fn clap_candidates(words: &[String]) -> Candidates {
     // After a single `-`, `clap_complete` would offer only the short form of an option that has both.
     let args = words.iter().map(|word| if word == "-" { "--".into() } else { word.into() }).collect();
@@ -97,7 +102,9 @@ fn with_placeholders(command: Command) -> Command {
         };
         // `clap_complete` also calls this completer for words that begin with `-`. Offer nothing for those.
         let is_value = |word: &OsStr| !word.as_encoded_bytes().starts_with(b"-");
-        arg.add(ArgValueCompleter::new(move |word: &OsStr| Vec::from_iter(is_value(word).then(|| CompletionCandidate::new(kind)))))
+        arg.add(ArgValueCompleter::new(move |word: &OsStr| {
+            Vec::from_iter(is_value(word).then(|| CompletionCandidate::new(kind)))
+        }))
     });
     command.mut_subcommands(with_placeholders)
 }
@@ -121,9 +128,9 @@ fn static_names(kind: &str) -> Candidates {
     let without_help = |name: String| (name, String::new());
     match kind {
         "pools" => Pool::ALL.map(|pool| without_help(format!("{}=", Daemon::Worker(pool)))).into(),
-        "signals" => {
-            Signal::iterator().map(|s| (s.as_str().trim_start_matches("SIG").to_owned(), format!("signal {}", s as i32))).collect()
-        }
+        "signals" => Signal::iterator()
+            .map(|s| (s.as_str().trim_start_matches("SIG").to_owned(), format!("signal {}", s as i32)))
+            .collect(),
         "names" | "logs" => {
             let daemons = names::valid_names(Daemon::ALL.map(|daemon| InstanceName { daemon, slot: 0 }));
             let supervisor_log = (kind == "logs").then(|| "supervisor".to_owned());
@@ -141,19 +148,24 @@ async fn supervisor_names(kind: &str, runtime_dir: Option<&Path>, node: Option<u
     let mut client = discovery::dial(&discovery::node_dir(runtime_dir, node, env).ok()?, TIMEOUT).await.ok()?;
     if matches!(kind, "operations" | "running") {
         let ops = client.ops(pb::OpsRequest {}).await.ok()?.into_inner().ops;
-        let targets = |op: &pb::OpSummary| if op.names.is_empty() { "everything".to_owned() } else { op.names.join(" ") };
+        let targets =
+            |op: &pb::OpSummary| if op.names.is_empty() { "everything".to_owned() } else { op.names.join(" ") };
         let visible = ops.iter().rev().filter(|op| kind == "operations" || op.state != "done");
-        return Some(visible.map(|op| (op.op.to_string(), format!("{} {}, {}", op.kind, targets(op), op.state))).collect());
+        return Some(
+            visible.map(|op| (op.op.to_string(), format!("{} {}, {}", op.kind, targets(op), op.state))).collect(),
+        );
     }
     let instances = client.status(pb::StatusRequest::default()).await.ok()?.into_inner().instances;
-    let state_of = |name: &str| instances.iter().find(|i| i.name == name).map_or_else(String::new, |i| state_name(i.state));
+    let state_of =
+        |name: &str| instances.iter().find(|i| i.name == name).map_or_else(String::new, |i| state_name(i.state));
     let supervisor_log = (kind == "logs").then(|| "supervisor".to_owned());
-    let names = names::valid_names(instances.iter().filter_map(|i| i.name.parse().ok())).into_iter().chain(supervisor_log);
+    let names =
+        names::valid_names(instances.iter().filter_map(|i| i.name.parse().ok())).into_iter().chain(supervisor_log);
     Some(names.map(|name| (name.clone(), state_of(&name))).collect())
 }
 
-/// Part of a candidate that bash inserts. Bash replaces only the text after the last word break character, but it replaces a typed `@` too. Source:
-/// `rl_special_prefixes` in bash's bashline.c.
+/// Part of a candidate that bash inserts. Bash replaces only the text after the last word break character, but it
+/// replaces a typed `@` too. Source: `rl_special_prefixes` in bash's bashline.c.
 fn bash_replacement<'a>(value: &'a str, input: &str, word_breaks: &str) -> &'a str {
     let start_after_break = |(index, c): (usize, char)| if c == '@' { index } else { index + c.len_utf8() };
     let start = input.char_indices().rev().find(|(_, c)| word_breaks.contains(*c)).map_or(0, start_after_break);
@@ -201,10 +213,16 @@ mod tests {
     fn completes_commands_and_options_from_clap() {
         let commands = candidates_for("wkctl ");
         assert!(["status", "roll", "op", "completion"].iter().all(|c| commands.iter().any(|w| w == c)), "{commands:?}");
-        assert!(!commands.iter().any(|w| w == "complete" || w == "quiesce" || w.starts_with('-')), "hidden ones are not offered");
+        assert!(
+            !commands.iter().any(|w| w == "complete" || w == "quiesce" || w.starts_with('-')),
+            "hidden ones are not offered"
+        );
         assert!(candidates_for("wkctl --node 1001 op ").contains(&"cancel".to_owned()));
         let options = candidates_for("wkctl roll worker --");
-        assert!(["--surge", "--canary", "--dry-run", "--runtime"].iter().all(|o| options.iter().any(|w| w == o)), "{options:?}");
+        assert!(
+            ["--surge", "--canary", "--dry-run", "--runtime"].iter().all(|o| options.iter().any(|w| w == o)),
+            "{options:?}"
+        );
         assert!(candidates_for("wkctl status -").contains(&"--watch".to_owned()));
         assert_eq!(candidates_for("wkctl sta"), ["status", "start"]);
         assert_eq!(candidates_for("wkctl status -o "), ["table", "json", "yaml", "name"]);

@@ -26,7 +26,12 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Starts the job on every channel worker and shows its progress until the end.
-pub(crate) async fn rebuild(runtime_dir: Option<&Path>, node: Option<u16>, output: Output, env: &Env) -> Result<Exit, Failure> {
+pub(crate) async fn rebuild(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    output: Output,
+    env: &Env,
+) -> Result<Exit, Failure> {
     let table = wk_rpc::table::watch(systemd::node_socket(runtime_dir, node, env)?, "wkctl", 0);
     let mut baselines = HashMap::new();
     let mut last_response_at = Instant::now();
@@ -43,7 +48,8 @@ pub(crate) async fn rebuild(runtime_dir: Option<&Path>, node: Option<u16>, outpu
                 }
             }
             None if last_response_at.elapsed() > UNRESPONSIVE_TIMEOUT => {
-                let text = "not every channel worker answers; those that have begun continue: look at `wkctl status`, then call this again";
+                let text = "not every channel worker answers; those that have begun continue: look at `wkctl status`, \
+                    then call this again";
                 return Err(Failure::new(Exit::Unreachable, text));
             }
             None => {}
@@ -52,9 +58,12 @@ pub(crate) async fn rebuild(runtime_dir: Option<&Path>, node: Option<u16>, outpu
     }
 }
 
-/// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer. Counts from before this
-/// command began are subtracted.
-async fn poll_workers(table: &TableWatch, baselines: &mut HashMap<Incarnation, Progress>) -> Result<Option<Progress>, Failure> {
+/// Total progress of all channel workers. Starts the job once on each process. `None`: one of them does not answer.
+/// Counts from before this command began are subtracted.
+async fn poll_workers(
+    table: &TableWatch,
+    baselines: &mut HashMap<Incarnation, Progress>,
+) -> Result<Option<Progress>, Failure> {
     let table = table.get();
     let workers: Vec<&Row> = table.instances_of(Daemon::Worker(Pool::Channel)).collect();
     if workers.is_empty() || !workers.iter().all(|row| row.is_dialable()) {
@@ -66,8 +75,12 @@ async fn poll_workers(table: &TableWatch, baselines: &mut HashMap<Incarnation, P
         let mut worker = ChannelAdminClient::new(dial_lazy(&row.link_socket));
         let progress = match timeout(CALL_TIMEOUT, worker.rebuild_conversations(request)).await {
             Ok(Ok(progress)) => progress.into_inner(),
-            Ok(Err(status)) if code_of(&status) == Some(Code::Rejected) => return Err(Failure::new(Exit::Usage, status.message())),
-            Ok(Err(status)) if code_of(&status) == Some(Code::NotReady) => return Err(Failure::new(Exit::Temporary, status.message())),
+            Ok(Err(status)) if code_of(&status) == Some(Code::Rejected) => {
+                return Err(Failure::new(Exit::Usage, status.message()));
+            }
+            Ok(Err(status)) if code_of(&status) == Some(Code::NotReady) => {
+                return Err(Failure::new(Exit::Temporary, status.message()));
+            }
             Ok(Err(status)) if !is_retryable(&status) => {
                 return Err(Failure::new(Exit::Bug, format!("{}: {}", row.name, status.message())));
             }

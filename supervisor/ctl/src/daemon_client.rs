@@ -24,16 +24,24 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 const CLUSTER_TABLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Finds the active process of a daemon, perhaps on another node, and connects to it.
-pub(crate) async fn dial(daemon: Daemon, runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<Channel, Failure> {
+pub(crate) async fn dial(
+    daemon: Daemon,
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    env: &Env,
+) -> Result<Channel, Failure> {
     let node_socket = systemd::node_socket(runtime_dir, node, env)?;
     let active_socket = |table: &Table| {
-        let mut rows =
-            table.rows_on_all_nodes(daemon).filter(|(location, row)| row.is_dialable() && table.is_active_on(daemon, location.node()));
+        let mut rows = table
+            .rows_on_all_nodes(daemon)
+            .filter(|(location, row)| row.is_dialable() && table.is_active_on(daemon, location.node()));
         rows.next().map(|(_, row)| row.link_socket.clone())
     };
     let not_running = || {
-        let text =
-            format!("{daemon} does not run, and only it can answer: look at `wkctl why {daemon}`, with several nodes at `wkctl nodes`");
+        let text = format!(
+            "{daemon} does not run, and only it can answer: look at `wkctl why {daemon}`, with several nodes at `wkctl \
+             nodes`"
+        );
         Failure::new(Exit::Unreachable, text)
     };
     let (mut table, table_loaded) = (watch(&node_socket, "wkctl", 0), |table: &Table| (table.epoch > 0).then_some(()));
@@ -52,14 +60,16 @@ pub(crate) async fn dial(daemon: Daemon, runtime_dir: Option<&Path>, node: Optio
     // Connect once directly, because only this error tells whether the permission is missing.
     match UnixStream::connect(&socket) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let text = format!("{}: permission denied; only root and the user of the node may use it", socket.display());
+            let text =
+                format!("{}: permission denied; only root and the user of the node may use it", socket.display());
             Err(Failure::new(Exit::Denied, text))
         }
         _ => Ok(dial_lazy(socket)),
     }
 }
 
-/// Returns what the cluster daemon of this node waits for, if it is still starting. Other daemons cannot answer until it is ready.
+/// Returns what the cluster daemon of this node waits for, if it is still starting. Other daemons cannot answer until
+/// it is ready.
 async fn startup_wait_reason(table: &Table) -> Option<String> {
     let row = table.instances_of(Daemon::Cluster).find(|row| row.state == RowState::Starting)?;
     let mut cluster = LifecycleClient::new(dial_lazy(row.health_socket.clone()));

@@ -30,7 +30,8 @@ fn current_start_advice() -> &'static str {
     start_advice(UnitSetStates::query().in_use() == UnitSet::Target, is_installed())
 }
 
-/// Finds the runtime folder of the node from `--runtime` or `--node`. Without these options, chooses the only running node.
+/// Finds the runtime folder of the node from `--runtime` or `--node`. Without these options, chooses the only running
+/// node.
 pub(crate) fn node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PathBuf, Failure> {
     if let Some(dir) = runtime_dir.filter(|d| d.join(CONTROL_SOCKET).try_exists().is_ok_and(|exists| exists)) {
         return Ok(dir.to_path_buf());
@@ -42,19 +43,25 @@ pub(crate) fn node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env)
     let default_bases = || runtime_bases(&Config::default(), env, uid).into_iter().filter(is_trusted).collect();
     let bases: Vec<PathBuf> = runtime_dir.map_or_else(default_bases, |dir| vec![dir.to_path_buf()]);
     let (found, denied_dir) = find_nodes(&bases);
-    let matches_node = |dir: &&PathBuf| node.is_none_or(|node| dir.file_name().is_some_and(|n| n.to_string_lossy() == node.to_string()));
+    let matches_node = |dir: &&PathBuf| {
+        node.is_none_or(|node| dir.file_name().is_some_and(|n| n.to_string_lossy() == node.to_string()))
+    };
     match found.iter().filter(matches_node).collect::<Vec<_>>().as_slice() {
         [only] => Ok((*only).clone()),
         [] if denied_dir.is_some() => {
             let dir = denied_dir.unwrap_or_default();
             let explanation = "only root and the user of the node may look there";
-            let advice = "call wkctl as one of them, or name a group in supervisor.adminGroup, .operatorGroup or .viewerGroup and start the supervisor anew";
+            let advice = "call wkctl as one of them, or name a group in supervisor.adminGroup, .operatorGroup or \
+                .viewerGroup and start the supervisor anew";
             Err(Failure::new(Exit::Denied, format!("{}: permission denied; {explanation}: {advice}", dir.display())))
         }
         [] if !found.is_empty() => {
             let list: Vec<String> = found.iter().map(|d| d.display().to_string()).collect();
             let node = node.unwrap_or_default();
-            Err(Failure::new(Exit::Unreachable, format!("node {node} does not run here; there are {}", list.join(", "))))
+            Err(Failure::new(
+                Exit::Unreachable,
+                format!("node {node} does not run here; there are {}", list.join(", ")),
+            ))
         }
         [] => {
             let searched: Vec<String> = bases.iter().map(|b| b.display().to_string()).collect();
@@ -65,12 +72,16 @@ pub(crate) fn node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env)
         }
         several => {
             let list: Vec<String> = several.iter().map(|d| d.display().to_string()).collect();
-            Err(Failure::new(Exit::Usage, format!("several nodes run, choose one with --node or --runtime: {}", list.join(", "))))
+            Err(Failure::new(
+                Exit::Usage,
+                format!("several nodes run, choose one with --node or --runtime: {}", list.join(", ")),
+            ))
         }
     }
 }
 
-/// Runtime folder of the supervisor with this pid, which has the lock file in it open. `None` if this user cannot see its files.
+/// Runtime folder of the supervisor with this pid, which has the lock file in it open. `None` if this user cannot see
+/// its files.
 pub(crate) fn runtime_dir_of_pid(pid: u32) -> Option<PathBuf> {
     let files = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten().filter_map(|fd| fs::read_link(fd.path()).ok());
     files
@@ -79,8 +90,8 @@ pub(crate) fn runtime_dir_of_pid(pid: u32) -> Option<PathBuf> {
         .find(|dir| dir.join(CONTROL_SOCKET).exists())
 }
 
-/// Folders with a control socket on which a supervisor listens, one level below the bases. Also returns the first folder that this user
-/// cannot read.
+/// Folders with a control socket on which a supervisor listens, one level below the bases. Also returns the first
+/// folder that this user cannot read.
 fn find_nodes(bases: &[PathBuf]) -> (Vec<PathBuf>, Option<PathBuf>) {
     let (mut found, mut denied_dir) = (Vec::new(), None);
     let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
@@ -116,9 +127,10 @@ pub(crate) async fn dial(dir: &Path, timeout: Duration) -> Result<Client, Failur
     // Connect once directly, because only this error distinguishes a missing supervisor from a missing permission.
     if let Err(error) = UnixStream::connect(&path) {
         return Err(match error.kind() {
-            io::ErrorKind::PermissionDenied => {
-                Failure::new(Exit::Denied, format!("{}: permission denied; only root and the user of the node may use it", path.display()))
-            }
+            io::ErrorKind::PermissionDenied => Failure::new(
+                Exit::Denied,
+                format!("{}: permission denied; only root and the user of the node may use it", path.display()),
+            ),
             _ => Failure::new(
                 Exit::Unreachable,
                 format!("no supervisor answers on {} ({error}); {}", path.display(), current_start_advice()),
@@ -144,7 +156,10 @@ mod tests {
         let none = dir(base.path(), None).unwrap_err();
         assert_eq!(none.code, Exit::Unreachable.code());
         assert!(none.message.contains(current_start_advice()), "{none}");
-        assert!(start_advice(false, false).contains("scripts/up") && start_advice(false, true).contains("`systemctl start wukongim`"));
+        assert!(
+            start_advice(false, false).contains("scripts/up")
+                && start_advice(false, true).contains("`systemctl start wukongim`")
+        );
         assert!(!start_advice(true, true).contains("systemctl start"), "it would stop the units");
         for id in ["1001", "1002"] {
             fs::create_dir(base.path().join(id)).unwrap();
@@ -161,6 +176,9 @@ mod tests {
         assert!(several.message.contains("1001") && several.message.contains("1002"), "{several}");
         assert_eq!(dir(base.path(), Some(1002)).unwrap(), base.path().join("1002"));
         let other = dir(base.path(), Some(7)).unwrap_err();
-        assert!(other.code == Exit::Unreachable.code() && other.message.contains("node 7 does not run here; there are"), "{other}");
+        assert!(
+            other.code == Exit::Unreachable.code() && other.message.contains("node 7 does not run here; there are"),
+            "{other}"
+        );
     }
 }

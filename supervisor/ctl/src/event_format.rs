@@ -8,7 +8,8 @@ pub const KIND_CRASH_LOOP: &str = "crash-loop";
 
 /// Lower-case name of a state. For an unknown state of a newer supervisor, its number.
 pub fn state_name(state: i32) -> String {
-    State::try_from(state).map_or_else(|_| state.to_string(), |s| s.as_str_name().trim_start_matches("STATE_").to_ascii_lowercase())
+    State::try_from(state)
+        .map_or_else(|_| state.to_string(), |s| s.as_str_name().trim_start_matches("STATE_").to_ascii_lowercase())
 }
 
 /// One event as JSON, for the event file and `wkctl events -o json`.

@@ -15,7 +15,12 @@ use crate::json;
 use crate::names;
 use crate::paint::Paint;
 
-pub(crate) async fn run(mut client: Client, request: pb::EventsRequest, output: Output, paint: Paint) -> Result<Exit, Failure> {
+pub(crate) async fn run(
+    mut client: Client,
+    request: pb::EventsRequest,
+    output: Output,
+    paint: Paint,
+) -> Result<Exit, Failure> {
     // Check only the form of the names, because there may be events of instances that no longer exist.
     names::validate(&request.names).map_err(|text| Failure::new(Exit::NotFound, text))?;
     let mut events = client.events(request).await?.into_inner();
@@ -35,7 +40,10 @@ pub(crate) async fn run(mut client: Client, request: pb::EventsRequest, output: 
         };
         writeln!(io::stdout(), "{text}")?;
         if lagged {
-            return Err(Failure::new(Exit::Temporary, format!("{} events were missed, this reader was too slow", event.lagged)));
+            return Err(Failure::new(
+                Exit::Temporary,
+                format!("{} events were missed, this reader was too slow", event.lagged),
+            ));
         }
     }
 }

@@ -9,8 +9,8 @@ use wk_types::Exit;
 use crate::client::{self, RESPONSE_TIMEOUT};
 
 /// Message when the running supervisor does not know a call.
-pub(crate) const OLD_SUPERVISOR_MESSAGE: &str =
-    "the supervisor that runs is older than this wkctl and does not know the command; `wkctl reexec` starts the installed one";
+pub(crate) const OLD_SUPERVISOR_MESSAGE: &str = "the supervisor that runs is older than this wkctl and does not know \
+    the command; `wkctl reexec` starts the installed one";
 
 /// Error of a command that could not do its work.
 #[derive(Debug)]
@@ -72,14 +72,19 @@ pub(crate) fn unresponsive_supervisor(dir: &Path, text: &str) -> Failure {
     // Only the supervisor's user and root can read the lock file. For other users, the message has no pid.
     let lock = std::fs::read_to_string(dir.join("lock")).unwrap_or_default();
     let pid: Option<u32> = lock.trim().strip_prefix("pid ").and_then(|pid| pid.parse().ok());
-    let state = pid.and_then(|pid| Some(procfs::process::Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()?.state));
+    let state =
+        pid.and_then(|pid| Some(procfs::process::Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()?.state));
     let (pid_text, advice) = match (pid, state) {
-        (Some(pid), Some('T' | 't')) => {
-            (format!(" (pid {pid})"), format!("it is stopped (SIGSTOP, or a debugger); `kill -CONT {pid}` lets it go on"))
-        }
+        (Some(pid), Some('T' | 't')) => (
+            format!(" (pid {pid})"),
+            format!("it is stopped (SIGSTOP, or a debugger); `kill -CONT {pid}` lets it go on"),
+        ),
         (Some(pid), _) => (
             format!(" (pid {pid})"),
-            format!("look at `ps -o stat,wchan,time,args -p {pid}` and at its supervisor.log; the daemons keep running without it"),
+            format!(
+                "look at `ps -o stat,wchan,time,args -p {pid}` and at its supervisor.log; the daemons keep running \
+                 without it"
+            ),
         ),
         _ => (String::new(), "look at its process and at its supervisor.log".to_owned()),
     };

@@ -49,7 +49,8 @@ fn colored_label(node: &pb::GraphNode, live: bool, paint: Paint) -> String {
     format!("{plain}{}", paint.for_state(&node.state, &format!("{mark} {}", node.state)))
 }
 
-/// Draws a tree whose roots are the daemons that no other requires. If a daemon appears again, its branches are not repeated.
+/// Draws a tree whose roots are the daemons that no other requires. If a daemon appears again, its branches are not
+/// repeated.
 fn draw_tree(graph: &pb::GraphReply, live: bool, paint: Paint) -> String {
     let mut printer = TreePrinter { graph, live, paint, lines: Vec::new(), drawn: Vec::new() };
     for root in graph.nodes.iter().filter(|n| !graph.nodes.iter().any(|o| o.requires.contains(&n.daemon))) {
@@ -104,7 +105,8 @@ fn draw_mermaid(graph: &pb::GraphReply, live: bool) -> String {
     let mut lines = vec!["graph LR".to_owned()];
     lines.extend(graph.nodes.iter().map(|n| format!("  {}[\"{}\"]", id(&n.daemon), label(n, live))));
     for n in &graph.nodes {
-        lines.extend(direct_requirements(graph, n).iter().map(|r| format!("  {} --> {}", id(&n.daemon), id(&r.daemon))));
+        lines
+            .extend(direct_requirements(graph, n).iter().map(|r| format!("  {} --> {}", id(&n.daemon), id(&r.daemon))));
     }
     lines.join("\n")
 }
@@ -134,10 +136,13 @@ mod tests {
     #[test]
     fn tree_omits_transitive_requirements() {
         let text = draw(&graph(), GraphFormat::Tree, true, Paint { enabled: false });
-        let expected =
-            "plugin-host (optional) ◐ waiting\n└─requires api ◐ waiting\n  └─requires gateway ✗ backoff\n    └─requires cluster ● ready";
+        let expected = "plugin-host (optional) ◐ waiting\n└─requires api ◐ waiting\n  └─requires gateway ✗ \
+            backoff\n    └─requires cluster ● ready";
         assert_eq!(text, expected);
-        assert!(draw(&graph(), GraphFormat::Tree, false, Paint { enabled: false }).starts_with("plugin-host (optional)\n└─requires api\n"));
+        assert!(
+            draw(&graph(), GraphFormat::Tree, false, Paint { enabled: false })
+                .starts_with("plugin-host (optional)\n└─requires api\n")
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `wkctl import`: starts the import of data from an original server, and shows its progress. The api does the work, and goes on if this
-//! command ends.
+//! `wkctl import`: starts the import of data from an original server, and shows its progress. The api does the work,
+//! and goes on if this command ends.
 
 use std::io::{self, IsTerminal, Write};
 use std::path::Path;
@@ -62,7 +62,8 @@ pub(crate) async fn run(
         let dry_run = args.dry_run;
         let hold = args.hold;
         let parallel = args.parallel;
-        let reply = await_response(api.start(pb::StartImportRequest { address, token, dry_run, hold, parallel })).await?;
+        let reply =
+            await_response(api.start(pb::StartImportRequest { address, token, dry_run, hold, parallel })).await?;
         if let Some(pb::ImportEnd { code, text }) = reply.refused {
             return Err(Failure::with_code(code, text));
         }
@@ -80,20 +81,31 @@ pub(crate) async fn run(
 }
 
 /// Shows the progress until the import has ended.
-async fn follow_progress<F>(mut api_client: ApiClient, output: Output, dial: impl Fn() -> F) -> Result<ImportState, Failure>
+async fn follow_progress<F>(
+    mut api_client: ApiClient,
+    output: Output,
+    dial: impl Fn() -> F,
+) -> Result<ImportState, Failure>
 where
     F: Future<Output = Result<ApiClient, Failure>>,
 {
-    let mut printer =
-        ProgressPrinter { output, is_terminal: io::stdout().is_terminal(), last_state: ImportState::default(), printed_at: None };
+    let mut printer = ProgressPrinter {
+        output,
+        is_terminal: io::stdout().is_terminal(),
+        last_state: ImportState::default(),
+        printed_at: None,
+    };
     let mut last_response_at = Instant::now();
     loop {
         match await_response(api_client.look(pb::LookImportRequest {})).await {
             // A restarted api may not have read the state of the import yet.
-            Ok(state) if state.run == 0 && printer.last_state.run != 0 && last_response_at.elapsed() <= UNRESPONSIVE_TIMEOUT => {}
+            Ok(state)
+                if state.run == 0
+                    && printer.last_state.run != 0
+                    && last_response_at.elapsed() <= UNRESPONSIVE_TIMEOUT => {}
             Ok(state) if state.run == 0 => {
-                let text = "no import goes on: wkctl import http://old-server:5001 begins one. If channels refuse messages because of an import, \
-                            as after a restore, wkctl import --stop opens them";
+                let text = "no import goes on: wkctl import http://old-server:5001 begins one. If channels refuse \
+                    messages because of an import, as after a restore, wkctl import --stop opens them";
                 return Err(Failure::new(Exit::Usage, text));
             }
             Ok(state) => {
@@ -122,7 +134,8 @@ struct ProgressPrinter {
 impl ProgressPrinter {
     fn print(&mut self, state: &ImportState) -> io::Result<()> {
         let mut out = io::stdout().lock();
-        let is_due = self.printed_at.is_none_or(|printed_at| printed_at.elapsed() >= LINE_INTERVAL) || state.phase != self.last_state.phase;
+        let is_due = self.printed_at.is_none_or(|printed_at| printed_at.elapsed() >= LINE_INTERVAL)
+            || state.phase != self.last_state.phase;
         match self.output {
             Output::Table if self.is_terminal => {
                 write!(out, "\r\x1b[2K{}", progress_line(state, now_ms()))?;
@@ -183,13 +196,24 @@ fn progress_line(state: &ImportState, now_ms: u64) -> String {
 fn render_table(state: &ImportState) -> String {
     let mut table = plain_table(&["", "THERE", "TAKEN", "REPLACED HERE"], 1);
     for row in state.rows.iter().filter(|row| row.there + row.taken > 0) {
-        let format_count = |format_count: u64| if format_count == 0 { "-".to_owned() } else { format_thousands(format_count) };
-        table.add_row(vec![row.what.clone(), format_thousands(row.there), format_count(row.taken), format_count(row.replaced)]);
+        let format_count =
+            |format_count: u64| if format_count == 0 { "-".to_owned() } else { format_thousands(format_count) };
+        table.add_row(vec![
+            row.what.clone(),
+            format_thousands(row.there),
+            format_count(row.taken),
+            format_count(row.replaced),
+        ]);
     }
     let mut text = render(&table);
     for skipped in &state.left {
         let ellipsis = if skipped.count > skipped.examples.len() as u64 { ", …" } else { "" };
-        text += &format!("\nleft out: {} ({}): {}{ellipsis}", skipped.why, format_thousands(skipped.count), skipped.examples.join(", "));
+        text += &format!(
+            "\nleft out: {} ({}): {}{ellipsis}",
+            skipped.why,
+            format_thousands(skipped.count),
+            skipped.examples.join(", ")
+        );
     }
     for warning in &state.warnings {
         text += &format!("\nwarning: {warning}");
@@ -205,8 +229,16 @@ fn print_result(state: &ImportState, output: Output) -> Result<Exit, Failure> {
             let clear_line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
             writeln!(out, "{clear_line}{}", render_table(state))?;
             if end.code == 0 {
-                let advice = if state.dry_run { "nothing was changed" } else { "run the same command again to import newer data" };
-                writeln!(out, "{}", if end.text.is_empty() { advice.to_owned() } else { format!("{}; {advice}", end.text) })?;
+                let advice = if state.dry_run {
+                    "nothing was changed"
+                } else {
+                    "run the same command again to import newer data"
+                };
+                writeln!(
+                    out,
+                    "{}",
+                    if end.text.is_empty() { advice.to_owned() } else { format!("{}; {advice}", end.text) }
+                )?;
             }
         }
         Output::Json | Output::Yaml => writeln!(out, "{}", json::stream_item(&state_json(state), output))?,
@@ -214,7 +246,10 @@ fn print_result(state: &ImportState, output: Output) -> Result<Exit, Failure> {
     }
     match end.code {
         0 => Ok(Exit::Success),
-        code => Err(Failure::with_code(code, if end.text.is_empty() { "something differs: see the table".to_owned() } else { end.text })),
+        code => Err(Failure::with_code(
+            code,
+            if end.text.is_empty() { "something differs: see the table".to_owned() } else { end.text },
+        )),
     }
 }
 
@@ -227,8 +262,12 @@ mod tests {
     use super::*;
 
     fn state() -> ImportState {
-        let row =
-            |kind: &str, source_count, imported| pb::ImportRow { what: kind.to_owned(), there: source_count, taken: imported, replaced: 0 };
+        let row = |kind: &str, source_count, imported| pb::ImportRow {
+            what: kind.to_owned(),
+            there: source_count,
+            taken: imported,
+            replaced: 0,
+        };
         ImportState {
             run: 1,
             phase: ImportPhase::Messages.into(),
@@ -252,11 +291,17 @@ mod tests {
     #[test]
     fn table_lists_skipped_items() {
         let text = render_table(&state());
-        assert!(text.contains("1,200") && !text.contains("streams") && text.ends_with("left out: too long (7): g1, …"), "{text}");
+        assert!(
+            text.contains("1,200") && !text.contains("streams") && text.ends_with("left out: too long (7): g1, …"),
+            "{text}"
+        );
     }
 
     #[test]
     fn json_has_phase_name() {
-        assert_eq!((&state_json(&state())["phase"], &state_json(&state())["done"]), (&json!("messages"), &json!(40_000)));
+        assert_eq!(
+            (&state_json(&state())["phase"], &state_json(&state())["done"]),
+            (&json!("messages"), &json!(40_000))
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Reads what systemd knows about this node: its units with their drop-ins, the file of variables, and the configuration. Changes nothing.
+//! Reads what systemd knows about this node: its units with their drop-ins, the file of variables, and the
+//! configuration. Changes nothing.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -27,8 +28,8 @@ pub const UNIT_DIRS: [&str; 6] = [
 /// Exists if systemd is PID 1. Source: sd_booted(3).
 pub const SYSTEMD_BOOTED_PATH: &str = "/run/systemd/system";
 
-/// Marker file beside the node's runtime folder. It means that the daemons run as separate systemd units. The units create it
-/// (`systemd/wk-quiesce.service`), and a supervisor removes it, so it shows how the node ran last.
+/// Marker file beside the node's runtime folder. It means that the daemons run as separate systemd units. The units
+/// create it (`systemd/wk-quiesce.service`), and a supervisor removes it, so it shows how the node ran last.
 pub const UNITS_MARKER_FILE: &str = "units";
 /// Base of the runtime folder for the packaged units.
 pub const RUNTIME_BASE: &str = "/run/wukongim";
@@ -53,8 +54,9 @@ struct Assignment {
 }
 
 impl Unit {
-    /// Finds a unit in the first folder that has it. Drop-ins come after it: first those for all units of its type, then its own, each
-    /// group sorted by name. If two have the same name, the one in the folder with the higher priority is used.
+    /// Finds a unit in the first folder that has it. Drop-ins come after it: first those for all units of its type,
+    /// then its own, each group sorted by name. If two have the same name, the one in the folder with the higher
+    /// priority is used.
     #[must_use]
     pub fn find(folders: &[&Path], name: &str) -> Option<Self> {
         let path = folders.iter().map(|dir| dir.join(name)).find(|path| path.exists())?;
@@ -63,17 +65,26 @@ impl Unit {
             let mut by_name = BTreeMap::new();
             for dir in folders.iter().rev() {
                 let entries = fs::read_dir(dir.join(&folder)).into_iter().flatten().flatten();
-                by_name.extend(entries.filter(|f| f.path().extension().is_some_and(|e| e == "conf")).map(|f| (f.file_name(), f.path())));
+                by_name.extend(
+                    entries
+                        .filter(|f| f.path().extension().is_some_and(|e| e == "conf"))
+                        .map(|f| (f.file_name(), f.path())),
+                );
             }
             by_name.into_values()
         });
         let files = std::iter::once(path.clone()).chain(drop_ins);
-        let assignments = files.flat_map(|file| parse_assignments(&fs::read_to_string(&file).unwrap_or_default(), &file)).collect();
+        let assignments =
+            files.flat_map(|file| parse_assignments(&fs::read_to_string(&file).unwrap_or_default(), &file)).collect();
         Some(Self { path, assignments })
     }
 
     /// Assignments of these keys with their files, in the order in which they take effect.
-    pub fn assignments_of<'a>(&'a self, section: &'a str, keys: &'a [&str]) -> impl Iterator<Item = (&'a Path, &'a str)> {
+    pub fn assignments_of<'a>(
+        &'a self,
+        section: &'a str,
+        keys: &'a [&str],
+    ) -> impl Iterator<Item = (&'a Path, &'a str)> {
         let matching = self.assignments.iter().filter(move |k| k.section == section && keys.contains(&k.key.as_str()));
         matching.map(|k| (k.file.as_path(), k.value.as_str()))
     }
@@ -106,7 +117,8 @@ impl Unit {
     /// Environment variables of the unit: those in readable files, and those in the unit itself.
     pub fn env_vars(&self) -> Vec<(String, String)> {
         let read_file = |path: &&str| fs::read_to_string(path.trim_start_matches('-')).ok();
-        let inline_vars = self.values("Environment").into_iter().filter_map(|pair| pair.trim_matches('"').split_once('='));
+        let inline_vars =
+            self.values("Environment").into_iter().filter_map(|pair| pair.trim_matches('"').split_once('='));
         let inline_vars: Vec<(String, String)> = inline_vars.map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
         // A variable in a file overrides one in the unit. Source: systemd.exec(5).
         inline_vars
@@ -124,15 +136,16 @@ pub fn is_installed() -> bool {
 /// Drop-in of the target that `wksupervisor generator` creates from the configuration.
 pub const GENERATED_DROP_IN: &str = "/run/systemd/generator/wukongim.target.d/50-configuration.conf";
 
-/// Whether the units are based on an older configuration than the one on disk. `systemctl daemon-reload` updates them. systemd itself
-/// notices this only while the target is loaded. False if this user cannot read the configuration.
+/// Whether the units are based on an older configuration than the one on disk. `systemctl daemon-reload` updates them.
+/// systemd itself notices this only while the target is loaded. False if this user cannot read the configuration.
 pub fn are_units_stale() -> bool {
     is_older_than(Path::new(GENERATED_DROP_IN), &[Path::new(CONFIG_PATH), Path::new(ENV_FILE_PATH)])
 }
 
 fn is_older_than(generated: &Path, sources: &[&Path]) -> bool {
     let modified = |path: &Path| fs::metadata(path).and_then(|m| m.modified()).ok();
-    modified(generated).is_some_and(|generated| sources.iter().filter_map(|path| modified(path)).any(|changed| changed > generated))
+    modified(generated)
+        .is_some_and(|generated| sources.iter().filter_map(|path| modified(path)).any(|changed| changed > generated))
 }
 
 /// Whether the node last ran as separate units, since the machine was booted.
@@ -197,14 +210,18 @@ mod tests {
         let (admin, shipped) = (dir.path().join("etc"), dir.path().join("usr"));
         write(
             shipped.join("x.service"),
-            "# LimitNOFILE=1\n[Service]\nUser=im\nLimitNOFILE=10\nDelegate=cpu memory\nReadWritePaths=/a\nExecStart=/bin/x run \\\n  --config /etc/x.yaml\n",
+            "# LimitNOFILE=1\n[Service]\nUser=im\nLimitNOFILE=10\nDelegate=cpu memory\nReadWritePaths=/a\n\
+             ExecStart=/bin/x run \\\n  --config /etc/x.yaml\n",
         );
         write(shipped.join("x.service.d/10.conf"), "[Service]\nLimitNOFILE=20\nReadWritePaths=/b /c\n");
         write(shipped.join("x.service.d/20.conf"), "[Service]\nLimitNOFILE=30\n");
         write(admin.join("x.service.d/20.conf"), "[Service]\nDelegate=\n");
         write(admin.join("x.service.d/30.conf.off"), "[Service]\nUser=root\n");
         let unit = Unit::find(&[&admin, &shipped], "x.service").unwrap();
-        assert_eq!((unit.value("User"), unit.value("LimitNOFILE"), unit.value("Delegate")), (Some("im"), Some("20"), None));
+        assert_eq!(
+            (unit.value("User"), unit.value("LimitNOFILE"), unit.value("Delegate")),
+            (Some("im"), Some("20"), None)
+        );
         assert_eq!(unit.values("ReadWritePaths"), ["/a", "/b", "/c"]);
         assert_eq!(unit.config_path(), Some("/etc/x.yaml".into()));
         assert_eq!(unit.path, shipped.join("x.service"));

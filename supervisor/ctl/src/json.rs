@@ -1,5 +1,5 @@
-//! Output for programs. The status document is a stable schema, version 1: fields are added, but never renamed or removed
-//! (`testdata/status/v1.json` and its later versions test this).
+//! Output for programs. The status document is a stable schema, version 1: fields are added, but never renamed or
+//! removed (`testdata/status/v1.json` and its later versions test this).
 
 use std::io::{self, Write};
 
@@ -38,7 +38,12 @@ pub(crate) fn render(output: Output, value: &Value, names: Vec<&str>, table: imp
 }
 
 /// Prints a response as requested.
-pub(crate) fn print(output: Output, value: &Value, names: Vec<&str>, table: impl FnOnce() -> String) -> Result<Exit, Failure> {
+pub(crate) fn print(
+    output: Output,
+    value: &Value,
+    names: Vec<&str>,
+    table: impl FnOnce() -> String,
+) -> Result<Exit, Failure> {
     writeln!(io::stdout(), "{}", render(output, value, names, table))?;
     Ok(Exit::Success)
 }
@@ -61,7 +66,10 @@ pub(crate) fn print_success(output: Output, message: &str) -> Result<Exit, Failu
 
 /// Document of `wkctl status -o json`.
 pub(crate) fn status_document(snapshot: &pb::Snapshot) -> Value {
-    let op_json = |summary: &pb::OpSummary| json!({ "op": summary.op, "kind": summary.kind, "names": summary.names, "state": summary.state, "age_ms": summary.age_ms, "held_up_by": summary.held_up_by });
+    let op_json = |summary: &pb::OpSummary| {
+        json!({ "op": summary.op, "kind": summary.kind, "names": summary.names,
+        "state": summary.state, "age_ms": summary.age_ms, "held_up_by": summary.held_up_by })
+    };
     let (instances, ops) = (snapshot.instances.iter().map(instance_json), snapshot.ops.iter().map(op_json));
     merge(snapshot, json!({ "schema": 1, "instances": instances.collect::<Value>(), "ops": ops.collect::<Value>() }))
 }
@@ -83,8 +91,9 @@ pub(crate) fn to_yaml(value: &Value) -> String {
 
 fn yaml_lines(value: &Value) -> Vec<String> {
     let indented = |value: &Value| yaml_lines(value).into_iter().map(|line| format!("  {line}"));
-    let is_nested =
-        |value: &Value| value.as_object().is_some_and(|map| !map.is_empty()) || value.as_array().is_some_and(|list| !list.is_empty());
+    let is_nested = |value: &Value| {
+        value.as_object().is_some_and(|map| !map.is_empty()) || value.as_array().is_some_and(|list| !list.is_empty())
+    };
     let entry = |(key, value): (&String, &Value)| match is_nested(value) {
         true => std::iter::once(format!("{key}:")).chain(indented(value)).collect(),
         false => vec![format!("{key}: {value}")],

@@ -1,11 +1,11 @@
-//! `wkctl`, the command line of a node. Also contains code that the supervisor shares with it: names, tables for people, names of events,
-//! the first phase of a stop (quiesce), and what systemd knows about the node.
+//! `wkctl`, the command line of a node. Also contains code that the supervisor shares with it: names, tables for
+//! people, names of events, the first phase of a stop (quiesce), and what systemd knows about the node.
 //!
-//! Most commands ask the supervisor on `control.sock` (`discovery.rs`). If systemd runs each daemon as a unit of its own, they use `systemctl`
-//! (`systemd.rs`).
+//! Most commands ask the supervisor on `control.sock` (`discovery.rs`). If systemd runs each daemon as a unit of its
+//! own, they use `systemctl` (`systemd.rs`).
 //!
-//! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so that both are
-//! installed together.
+//! The supervisor uses this crate, and never the other way round. The program `wkctl` is built with the supervisor, so
+//! that both are installed together.
 
 pub mod event_format;
 pub mod graph;

@@ -27,7 +27,10 @@ pub(crate) struct LiveView {
 
 impl LiveView {
     /// Runs `render` until it returns, or until a key or a signal ends it.
-    pub(crate) async fn run(output: Output, render: impl AsyncFnOnce(&Self) -> Result<(), Failure>) -> Result<(), Failure> {
+    pub(crate) async fn run(
+        output: Output,
+        render: impl AsyncFnOnce(&Self) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let live_view = Self::default();
         let user_exit = async {
             if output == Output::Table && io::stdout().is_terminal() {
@@ -80,7 +83,8 @@ impl LiveView {
     }
 }
 
-/// The terminal with its alternate screen, without a cursor, and with input key by key. Dropping it restores the terminal.
+/// The terminal with its alternate screen, without a cursor, and with input key by key. Dropping it restores the
+/// terminal.
 #[derive(Debug)]
 struct TerminalGuard {
     /// Earlier modes of standard input. `None`: keys are not read.

@@ -42,7 +42,8 @@ impl Level {
     }
 }
 
-/// Time and level of the current entry of one log. An entry is a line that begins with a time, and the following lines that do not.
+/// Time and level of the current entry of one log. An entry is a line that begins with a time, and the following lines
+/// that do not.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryHeader {
     /// Time since 1970.
@@ -119,7 +120,10 @@ mod tests {
     #[test]
     fn continuation_line_inherits_previous_header() {
         let expected = EntryHeader { time: Duration::from_micros(1_700_000_000_123_456), level: Some(Level::Warn) };
-        for line in ["2023-11-14T22:13:20.123456Z  WARN wk_api: ERROR", r#"{"timestamp":"2023-11-14T22:13:20.123456Z","level":"WARN"}"#] {
+        for line in [
+            "2023-11-14T22:13:20.123456Z  WARN wk_api: ERROR",
+            r#"{"timestamp":"2023-11-14T22:13:20.123456Z","level":"WARN"}"#,
+        ] {
             let mut header = EntryHeader::default();
             assert_eq!(header.update("an ERROR before the first entry"), EntryHeader::default());
             assert_eq!([line, "", "   at src/main.rs"].map(|line| header.update(line)), [expected; 3], "{line}");

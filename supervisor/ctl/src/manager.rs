@@ -25,16 +25,23 @@ pub(crate) async fn set_password(
     let mut api = AccessClient::new(daemon_client::dial(Daemon::Api, runtime_dir, node, env).await?);
     let reply = await_response(api.set_password(pb::SetPasswordRequest { password })).await?;
     // With `-o name`, scripts get the password itself.
-    json::print(output, &serde_json::json!({ "name": reply.name, "password": reply.password }), vec![reply.password.as_str()], || {
-        format_reply(&reply)
-    })
+    json::print(
+        output,
+        &serde_json::json!({ "name": reply.name, "password": reply.password }),
+        vec![reply.password.as_str()],
+        || format_reply(&reply),
+    )
 }
 
 fn read_password(input: &mut impl io::BufRead) -> Result<String, Failure> {
     let mut line = String::new();
     input.read_line(&mut line)?;
     let password = line.trim_end_matches(['\n', '\r']);
-    if password.is_empty() { Err(Failure::new(Exit::Usage, "the first line of the input is empty")) } else { Ok(password.to_owned()) }
+    if password.is_empty() {
+        Err(Failure::new(Exit::Usage, "the first line of the input is empty"))
+    } else {
+        Ok(password.to_owned())
+    }
 }
 
 fn format_reply(reply: &pb::SetPasswordReply) -> String {

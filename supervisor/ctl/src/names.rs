@@ -52,18 +52,22 @@ pub fn matches_instance(name: &str, instance: &str) -> bool {
 
 /// Checks that all names could exist on some node. The error names the first one that could not.
 pub fn validate(names: &[String]) -> Result<(), String> {
-    let is_valid = |name: &String| name == "worker" || name.parse::<Daemon>().is_ok() || name.parse::<InstanceName>().is_ok();
+    let is_valid =
+        |name: &String| name == "worker" || name.parse::<Daemon>().is_ok() || name.parse::<InstanceName>().is_ok();
     let first_instance = |is_valid| InstanceName { daemon: is_valid, slot: 0 };
     let invalid = names.iter().find(|name| !is_valid(name));
     invalid.map_or(Ok(()), |name| Err(unknown_name_message(name, &valid_names(Daemon::ALL.map(first_instance)))))
 }
 
-/// Message about an unknown name, with similar names or, if there are none, all known ones. `known` lists daemons before instances.
+/// Message about an unknown name, with similar names or, if there are none, all known ones. `known` lists daemons
+/// before instances.
 #[must_use]
 pub fn unknown_name_message(name: &str, known: &[String]) -> String {
-    let containing: Vec<&String> = known.iter().filter(|k| !k.contains('@') && !name.is_empty() && k.contains(name)).collect();
+    let containing: Vec<&String> =
+        known.iter().filter(|k| !k.contains('@') && !name.is_empty() && k.contains(name)).collect();
     let distance = |k: &String| strsim::damerau_levenshtein(k, &name.to_ascii_lowercase());
-    let min_distance = known.iter().map(distance).min().filter(|d| *d <= EDIT_DISTANCE_MAX.min(name.chars().count() / 2));
+    let min_distance =
+        known.iter().map(distance).min().filter(|d| *d <= EDIT_DISTANCE_MAX.min(name.chars().count() / 2));
     let suggestions = match containing.is_empty() {
         true => known.iter().filter(|k| Some(distance(k)) == min_distance).collect(),
         false => containing,
@@ -121,7 +125,11 @@ mod tests {
             assert!(text.contains(expected), "{name}: {text}");
         }
         for name in ["worker", "gateway", "nobody"] {
-            assert!(not_a_pool_message(name).ends_with("worker.user, worker.channel, worker.push"), "{}", not_a_pool_message(name));
+            assert!(
+                not_a_pool_message(name).ends_with("worker.user, worker.channel, worker.push"),
+                "{}",
+                not_a_pool_message(name)
+            );
         }
         assert!(not_a_pool_message("worker.chanel").ends_with("did you mean worker.channel?"));
     }

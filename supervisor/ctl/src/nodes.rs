@@ -1,4 +1,5 @@
-//! `wkctl nodes`: shows the nodes of the cluster, how complete each replica is, and why something waits. The cluster daemon answers.
+//! `wkctl nodes`: shows the nodes of the cluster, how complete each replica is, and why something waits. The cluster
+//! daemon answers.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +9,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::Channel;
 use wk_config::Env;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
-use wk_proto::cluster::v1::{DrainRequest, NodeState, NodesReply, NodesRequest, RemoveRequest, Trouble, UpgradeRequest};
+use wk_proto::cluster::v1::{
+    DrainRequest, NodeState, NodesReply, NodesRequest, RemoveRequest, Trouble, UpgradeRequest,
+};
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{NodesCommand, Output};
@@ -34,20 +37,26 @@ pub(crate) async fn run(
     output: Output,
     env: &Env,
 ) -> Result<Exit, Failure> {
-    let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, node_selector.0, node_selector.1, env).await?);
+    let mut client =
+        NodesClient::new(daemon_client::dial(Daemon::Cluster, node_selector.0, node_selector.1, env).await?);
     let call = async {
         match command {
             None => {
                 let reply = client.list(NodesRequest {}).await?.into_inner();
                 let names: Vec<String> = reply.nodes.iter().map(|node| node.id.to_string()).collect();
-                Ok(json::print(output, &nodes_json(&reply), names.iter().map(String::as_str).collect(), || render_table(&reply)))
+                Ok(json::print(output, &nodes_json(&reply), names.iter().map(String::as_str).collect(), || {
+                    render_table(&reply)
+                }))
             }
             Some(NodesCommand::Upgrade) => {
                 let reply = client.upgrade(UpgradeRequest {}).await?.into_inner();
                 let text = match reply.before == reply.now {
                     true => format!("the cluster already uses all available features (level {})", reply.now),
                     false => {
-                        format!("the cluster uses features {} now, {} before: older programs refuse its data", reply.now, reply.before)
+                        format!(
+                            "the cluster uses features {} now, {} before: older programs refuse its data",
+                            reply.now, reply.before
+                        )
                     }
                 };
                 Ok(json::print_success(output, &text))
@@ -74,24 +83,32 @@ pub(crate) async fn run(
     match timeout(CALL_TIMEOUT, call).await {
         Ok(Ok(result)) => result,
         Ok(Err(status)) => Err(status_failure(&status)),
-        Err(_) => Err(Failure::new(Exit::Unreachable, "the cluster daemon does not answer: look at `wkctl why cluster`")),
+        Err(_) => {
+            Err(Failure::new(Exit::Unreachable, "the cluster daemon does not answer: look at `wkctl why cluster`"))
+        }
     }
 }
 
-/// Reason why a backup on this node waits: too few nodes are available to confirm the newest messages. `None`: there are enough.
+/// Reason why a backup on this node waits: too few nodes are available to confirm the newest messages. `None`: there
+/// are enough.
 pub(crate) async fn missing_quorum_warning(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Option<String> {
     let mut client = NodesClient::new(daemon_client::dial(Daemon::Cluster, runtime_dir, node, env).await.ok()?);
     let reply = timeout(CALL_TIMEOUT, client.list(NodesRequest {})).await.ok()?.ok()?.into_inner();
-    let unreachable: Vec<String> = reply.votes.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
+    let unreachable: Vec<String> =
+        reply.votes.iter().filter(|id| !is_reachable(&reply, **id)).map(u32::to_string).collect();
     let text = format!(
-        "waits a minute for node {} to confirm the newest messages; without an answer the backup has what is stored here",
+        "waits a minute for node {} to confirm the newest messages; without an answer the backup has what is stored \
+         here",
         unreachable.join(" and node ")
     );
     (2 * unreachable.len() >= reply.votes.len()).then_some(text).filter(|_| !unreachable.is_empty())
 }
 
 fn is_reachable(reply: &NodesReply, id: u32) -> bool {
-    reply.nodes.iter().any(|node| node.id == id && node.silent_ms.is_some_and(|silent_ms| silent_ms <= UNREACHABLE_AFTER_MS))
+    reply
+        .nodes
+        .iter()
+        .any(|node| node.id == id && node.silent_ms.is_some_and(|silent_ms| silent_ms <= UNREACHABLE_AFTER_MS))
 }
 
 /// Waits until another node serves, and returns its id.
@@ -112,14 +129,22 @@ async fn wait_for_failover(client: &mut NodesClient<Channel>, id: u32) -> Result
 
 /// Text after a node was removed. `remaining`: number of remaining nodes, 0 if not known.
 fn removed_message(id: u16, remaining: usize) -> String {
-    let text = format!("node {id} is taken out: stop it there. It may come back with an empty data folder and another cluster.nodeId");
-    if remaining == 2 { format!("{text}. Two nodes are left: when the one that serves dies, no other one takes over") } else { text }
+    let text = format!(
+        "node {id} is taken out: stop it there. It may come back with an empty data folder and another cluster.nodeId"
+    );
+    if remaining == 2 {
+        format!("{text}. Two nodes are left: when the one that serves dies, no other one takes over")
+    } else {
+        text
+    }
 }
 
 fn status_failure(status: &tonic::Status) -> Failure {
     let exit = match status.code() {
         tonic::Code::FailedPrecondition | tonic::Code::NotFound => Exit::Usage,
-        tonic::Code::Unimplemented => return Failure::new(Exit::Usage, "the node runs an older version, which knows no other nodes"),
+        tonic::Code::Unimplemented => {
+            return Failure::new(Exit::Usage, "the node runs an older version, which knows no other nodes");
+        }
         _ => Exit::Temporary,
     };
     Failure::new(exit, status.message())
@@ -226,16 +251,17 @@ fn render_table(reply: &NodesReply) -> String {
     let mut text = render(&table);
     reply.troubles.iter().for_each(|problem| text.push_str(&format!("\n{}", format_problem(problem))));
     for node in &reply.nodes {
-        let is_reported =
-            |reason: &&String| reply.troubles.iter().any(|problem| problem.node == node.id && problem.text.contains(reason.as_str()));
+        let is_reported = |reason: &&String| {
+            reply.troubles.iter().any(|problem| problem.node == node.id && problem.text.contains(reason.as_str()))
+        };
         for reason in node.waits_for.iter().filter(|reason| !is_reported(reason)) {
             text.push_str(&format!("\nnode {}: {reason}", node.id));
         }
     }
     for node in reply.nodes.iter().filter(|node| !node.unlike.is_empty()) {
         text.push_str(&format!(
-            "\nnode {}: its settings differ from those of node {}, which serves, and would hold if it served: {}. Write the same in both files, then `wkctl \
-             reload --apply` where you changed it",
+            "\nnode {}: its settings differ from those of node {}, which serves, and would hold if it served: {}. \
+             Write the same in both files, then `wkctl reload --apply` where you changed it",
             node.id,
             reply.home,
             node.unlike.join(", ")
@@ -250,7 +276,8 @@ fn render_table(reply: &NodesReply) -> String {
     }
     if reply.features < reply.features_known {
         text.push_str(
-            "\n\nAll nodes support newer features: `wkctl nodes upgrade` enables them. The older release cannot be used after that.",
+            "\n\nAll nodes support newer features: `wkctl nodes upgrade` enables them. The older release cannot be \
+             used after that.",
         );
     }
     text
@@ -262,7 +289,15 @@ mod tests {
 
     fn node(id: u32) -> NodeState {
         let address = format!("10.0.0.{id}:11110");
-        NodeState { id, address, whole: true, silent_ms: Some(40), version: "0.3.0".into(), groups: 33, ..NodeState::default() }
+        NodeState {
+            id,
+            address,
+            whole: true,
+            silent_ms: Some(40),
+            version: "0.3.0".into(),
+            groups: 33,
+            ..NodeState::default()
+        }
     }
 
     #[test]
@@ -276,9 +311,15 @@ mod tests {
 
     #[test]
     fn table_shows_node_states_and_problems() {
-        let unreachable = NodeState { silent_ms: Some(75_000), clock_ms: -4_200, waits_for: vec!["does not answer".into()], ..node(2) };
+        let unreachable = NodeState {
+            silent_ms: Some(75_000),
+            clock_ms: -4_200,
+            waits_for: vec!["does not answer".into()],
+            ..node(2)
+        };
         let differing_settings = vec!["tokenAuthOn".into(), "webhook.httpAddr".into()];
-        let joining = NodeState { whole: false, groups_missing: 3, drained: true, unlike: differing_settings, ..node(3) };
+        let joining =
+            NodeState { whole: false, groups_missing: 3, drained: true, unlike: differing_settings, ..node(3) };
         let reply = NodesReply {
             node: 1,
             home: 1,
@@ -304,13 +345,21 @@ mod tests {
             "never seen",
             "unknown",
             "node 2: is away: it does not answer\n",
-            "node 3: its settings differ from those of node 1, which serves, and would hold if it served: tokenAuthOn, webhook.httpAddr. Write",
+            "node 3: its settings differ from those of node 1, which serves, and would hold if it served: tokenAuthOn, \
+             webhook.httpAddr. Write",
             "\n\nMessages are stored, but no other node may fail now.",
             "wkctl nodes upgrade",
         ] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
-        let single_node = NodesReply { node: 1, home: 1, features: 4, features_known: 4, nodes: vec![node(1)], ..NodesReply::default() };
+        let single_node = NodesReply {
+            node: 1,
+            home: 1,
+            features: 4,
+            features_known: 4,
+            nodes: vec![node(1)],
+            ..NodesReply::default()
+        };
         assert!(render_table(&single_node).contains("alone"));
         assert!(render_table(&NodesReply { left: true, ..single_node }).starts_with("Node 1 was taken out"));
         assert_eq!(text.matches("does not answer").count(), 1, "{text}");

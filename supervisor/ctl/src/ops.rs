@@ -45,7 +45,12 @@ impl Operation {
 }
 
 /// Runs the operation, prints its events, and returns its exit code.
-pub(crate) async fn run(mut client: Client, operation: Operation, op_options: &OpOptions, output: Output) -> Result<Exit, Failure> {
+pub(crate) async fn run(
+    mut client: Client,
+    operation: Operation,
+    op_options: &OpOptions,
+    output: Output,
+) -> Result<Exit, Failure> {
     if op_options.dry_run {
         let reply = client.plan(operation.into_plan_request()).await?.into_inner();
         return plan::print(&reply, output);
@@ -69,14 +74,19 @@ pub(crate) async fn run(mut client: Client, operation: Operation, op_options: &O
 }
 
 async fn follow(mut client: Client, operation: Operation, output: Output, op_id: &mut u64) -> Result<Exit, Failure> {
-    let restarts_all = output == Output::Table && matches!(&operation, Operation::Restart { request, .. } if request.names.is_empty());
+    let restarts_all =
+        output == Output::Table && matches!(&operation, Operation::Restart { request, .. } if request.names.is_empty());
     // A restart of the whole node has many steps. They are only printed if it fails.
     let is_brief = restarts_all && matches!(operation, Operation::Restart { verbose: false, .. });
     let mut steps = Vec::new();
     if output == Output::Table && matches!(operation, Operation::Restart { .. } | Operation::Roll(_)) {
         let plan = client.plan(operation.clone().into_plan_request()).await?.into_inner();
         if let Some(text) = report::disconnect_warning(&plan) {
-            let tip = if restarts_all { "\n`wkctl roll` restarts the daemons one by one, and clients stay connected" } else { "" };
+            let tip = if restarts_all {
+                "\n`wkctl roll` restarts the daemons one by one, and clients stay connected"
+            } else {
+                ""
+            };
             writeln!(io::stdout(), "{text}{tip}")?;
         }
     }
@@ -91,7 +101,11 @@ async fn follow(mut client: Client, operation: Operation, output: Output, op_id:
     let hint = "`wkctl op ls` shows whether the operation began";
     let mut events = events.map_err(|status| {
         let failure = Failure::from(status);
-        if failure.is_unresponsive { Failure { message: format!("{} ({hint})", failure.message), ..failure } } else { failure }
+        if failure.is_unresponsive {
+            Failure { message: format!("{} ({hint})", failure.message), ..failure }
+        } else {
+            failure
+        }
     })?;
     let events = events.get_mut();
     let mut progress = Progress::new(output);
@@ -134,8 +148,8 @@ fn format_step(event: &pb::OpEvent) -> String {
     format!("{:>10} ms  {:<18} {}", report::micros_as_ms(event.at_us), event.instance, event.text)
 }
 
-/// Progress line that says which instances the operation waits for. On a terminal it stays at the bottom; otherwise a line is printed for
-/// each change.
+/// Progress line that says which instances the operation waits for. On a terminal it stays at the bottom; otherwise a
+/// line is printed for each change.
 struct Progress {
     is_terminal: bool,
     is_visible: bool,
@@ -144,7 +158,11 @@ struct Progress {
 
 impl Progress {
     fn new(output: Output) -> Self {
-        Self { is_terminal: io::stdout().is_terminal() && output == Output::Table, is_visible: false, last_blockers: String::new() }
+        Self {
+            is_terminal: io::stdout().is_terminal() && output == Output::Table,
+            is_visible: false,
+            last_blockers: String::new(),
+        }
     }
 
     fn clear(&mut self) -> io::Result<()> {
@@ -160,7 +178,8 @@ impl Progress {
     }
 
     fn show_blockers(&mut self, at_us: u64, blockers: &[String]) -> io::Result<()> {
-        let blocker_names = blockers.iter().map(|blocker| blocker.split(':').next().unwrap_or(blocker)).collect::<Vec<_>>().join(", ");
+        let blocker_names =
+            blockers.iter().map(|blocker| blocker.split(':').next().unwrap_or(blocker)).collect::<Vec<_>>().join(", ");
         if self.is_terminal {
             self.clear()?;
             let line = format!("{:>10} ms  waiting for {}", report::micros_as_ms(at_us), blockers.join(" · "));

@@ -29,16 +29,28 @@ const LOG_TAIL_LINES: u32 = 3;
 
 pub(crate) type PluginHostClient = HostClient<Channel>;
 
-pub(crate) async fn connect(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PluginHostClient, Failure> {
+pub(crate) async fn connect(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    env: &Env,
+) -> Result<PluginHostClient, Failure> {
     let channel = daemon_client::dial(Daemon::PluginHost, runtime_dir, node, env).await?;
     Ok(HostClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Plugin ids and states, for shell completion. Empty if the plugin host does not answer.
-pub(crate) async fn completion_names(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
+pub(crate) async fn completion_names(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    env: &Env,
+) -> Vec<(String, String)> {
     let Ok(mut host) = connect(runtime_dir, node, env).await else { return Vec::new() };
-    let plugins = host.list(pb::ListRequest::default()).await.map(|reply| reply.into_inner().plugins).unwrap_or_default();
-    plugins.iter().map(|plugin| (display::plugin_name(plugin).to_owned(), display::state_label(plugin).to_owned())).collect()
+    let plugins =
+        host.list(pb::ListRequest::default()).await.map(|reply| reply.into_inner().plugins).unwrap_or_default();
+    plugins
+        .iter()
+        .map(|plugin| (display::plugin_name(plugin).to_owned(), display::state_label(plugin).to_owned()))
+        .collect()
 }
 
 /// `wkctl plugins`.
@@ -60,7 +72,8 @@ pub(crate) async fn list(mut host: PluginHostClient, output: Output, paint: Pain
 pub(crate) async fn run(mut host: PluginHostClient, command: &PluginCommand, output: Output) -> Result<Exit, Failure> {
     match command {
         PluginCommand::Install { url } => {
-            let name = await_with_timeout(INSTALL_TIMEOUT, host.install(pb::InstallRequest { url: url.clone() })).await?.name;
+            let name =
+                await_with_timeout(INSTALL_TIMEOUT, host.install(pb::InstallRequest { url: url.clone() })).await?.name;
             json::print_success(output, &format!("{name} is installed"))
         }
         PluginCommand::Configure { plugin, pairs } => configure(host, plugin, pairs, output).await,
@@ -79,29 +92,42 @@ pub(crate) async fn run(mut host: PluginHostClient, command: &PluginCommand, out
         }
         PluginCommand::Remove { plugin, purge } => {
             await_response(host.uninstall(pb::UninstallRequest { no: plugin.clone(), purge: *purge })).await?;
-            json::print_success(output, &format!("{plugin} is removed{}", if *purge { " with its data" } else { "; its data stay" }))
+            json::print_success(
+                output,
+                &format!("{plugin} is removed{}", if *purge { " with its data" } else { "; its data stay" }),
+            )
         }
         PluginCommand::Log { plugin, lines } => {
             let lines = await_response(host.log(pb::LogRequest { no: plugin.clone(), lines: *lines })).await?.lines;
             if lines.is_empty() && output != Output::Json && output != Output::Yaml {
                 return Ok(Exit::Success);
             }
-            json::print(output, &lines.iter().cloned().collect(), lines.iter().map(String::as_str).collect(), || lines.join("\n"))
+            json::print(output, &lines.iter().cloned().collect(), lines.iter().map(String::as_str).collect(), || {
+                lines.join("\n")
+            })
         }
         // INVARIANT: commands about stored messages are handled by `webhooks`.
-        PluginCommand::Dead { .. } | PluginCommand::RetryDead { .. } | PluginCommand::Skip { .. } | PluginCommand::Replay { .. } => {
-            Ok(Exit::Bug)
-        }
+        PluginCommand::Dead { .. }
+        | PluginCommand::RetryDead { .. }
+        | PluginCommand::Skip { .. }
+        | PluginCommand::Replay { .. } => Ok(Exit::Bug),
     }
 }
 
 async fn find_plugin(host: &mut PluginHostClient, plugin_id: &str) -> Result<pb::Plugin, Failure> {
     let found = await_response(host.list(pb::ListRequest { no: plugin_id.to_owned() })).await?.plugins.pop();
-    found.ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no plugin {plugin_id}: `wkctl plugins` lists them")))
+    found.ok_or_else(|| {
+        Failure::new(Exit::NotFound, format!("there is no plugin {plugin_id}: `wkctl plugins` lists them"))
+    })
 }
 
 /// Changes the given keys and keeps the others. Without any keys, shows the configuration.
-async fn configure(mut host: PluginHostClient, plugin_id: &str, pairs: &[(String, String)], output: Output) -> Result<Exit, Failure> {
+async fn configure(
+    mut host: PluginHostClient,
+    plugin_id: &str,
+    pairs: &[(String, String)],
+    output: Output,
+) -> Result<Exit, Failure> {
     let plugin = find_plugin(&mut host, plugin_id).await?;
     let mut config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
     if pairs.is_empty() {
@@ -112,7 +138,10 @@ async fn configure(mut host: PluginHostClient, plugin_id: &str, pairs: &[(String
     for (key, text) in pairs {
         if !plugin.template.is_empty() && !plugin.template.iter().any(|field| field.name == *key) {
             let known_keys: Vec<_> = plugin.template.iter().map(|field| field.name.as_str()).collect();
-            return Err(Failure::new(Exit::Usage, format!("{plugin_id} has no key {key:?}: it has {}", known_keys.join(", "))));
+            return Err(Failure::new(
+                Exit::Usage,
+                format!("{plugin_id} has no key {key:?}: it has {}", known_keys.join(", ")),
+            ));
         }
         if text.is_empty() {
             config.remove(key);
@@ -133,8 +162,12 @@ async fn await_response<T>(call: impl Future<Output = Result<Response<T>, Status
     await_with_timeout(RESPONSE_TIMEOUT, call).await
 }
 
-async fn await_with_timeout<T>(timeout: Duration, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
-    let timeout_failure = || Failure::new(Exit::Unreachable, format!("the plugin host does not answer within {} s", timeout.as_secs()));
+async fn await_with_timeout<T>(
+    timeout: Duration,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, Failure> {
+    let timeout_failure =
+        || Failure::new(Exit::Unreachable, format!("the plugin host does not answer within {} s", timeout.as_secs()));
     let answer = tokio::time::timeout(timeout, call).await.map_err(|_| timeout_failure())?;
     answer.map(Response::into_inner).map_err(|status| {
         let exit = match status.code() {

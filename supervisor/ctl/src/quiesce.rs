@@ -20,20 +20,25 @@ pub struct InFlightCounts {
     pub connections: u64,
 }
 
-/// Runs the first phase of a stop (`docs/supervisor.md` §5): the gateway and the api accept nothing new, accepted work is finished, cursors
-/// are written to disk, and connections close.
+/// Runs the first phase of a stop (`docs/supervisor.md` §5): the gateway and the api accept nothing new, accepted work
+/// is finished, cursors are written to disk, and connections close.
 ///
-/// Sends each changed count to `on_counts`. The last call passes `true`: nothing is left to wait for. The caller handles the deadline,
-/// and drops this future then.
-pub async fn run<F>(daemons: Vec<(InstanceName, Channel)>, deadline: Duration, on_counts: impl Fn(InFlightCounts, bool) -> F)
-where
+/// Sends each changed count to `on_counts`. The last call passes `true`: nothing is left to wait for. The caller
+/// handles the deadline, and drops this future then.
+pub async fn run<F>(
+    daemons: Vec<(InstanceName, Channel)>,
+    deadline: Duration,
+    on_counts: impl Fn(InFlightCounts, bool) -> F,
+) where
     F: Future<Output = ()>,
 {
     let expires_at = Instant::now() + deadline;
     let is_edge = |name: &InstanceName| matches!(name.daemon, Daemon::Gateway | Daemon::Api);
-    let (counts, ()) = tokio::join!(count_in_flight(&daemons), send_quiesce(daemons.iter().filter(|(n, _)| is_edge(n)), deadline));
+    let (counts, ()) =
+        tokio::join!(count_in_flight(&daemons), send_quiesce(daemons.iter().filter(|(n, _)| is_edge(n)), deadline));
     on_counts(counts, false).await;
-    // Wait until the count is zero twice in a row, because an item that moves between two daemons may be missing in both counts for a moment.
+    // Wait until the count is zero twice in a row, because an item that moves between two daemons may be missing in
+    // both counts for a moment.
     let mut zero_streak = 0;
     while zero_streak < 2 && Instant::now() < expires_at {
         let counts = count_in_flight(&daemons).await;
@@ -45,8 +50,8 @@ where
     }
     let workers = daemons.iter().filter(|(n, _)| matches!(n.daemon, Daemon::Worker(_)));
     send_quiesce(workers, expires_at.saturating_duration_since(Instant::now())).await;
-    // A remaining time of 0 tells the gateway that all work is finished. It then closes its connections, while the workers are still
-    // running and can record the disconnects.
+    // A remaining time of 0 tells the gateway that all work is finished. It then closes its connections, while the
+    // workers are still running and can record the disconnects.
     send_quiesce(daemons.iter().filter(|(n, _)| n.daemon == Daemon::Gateway), Duration::ZERO).await;
     let counts = wait_for_conns_closed(&daemons).await;
     on_counts(counts, true).await;
@@ -57,7 +62,9 @@ async fn wait_for_conns_closed(daemons: &[(InstanceName, Channel)]) -> InFlightC
     let expires_at = Instant::now() + CLOSE_DEADLINE;
     let mut counts = count_in_flight(daemons).await;
     let mut last_progress_at = Instant::now();
-    while (counts.connections > 0 || counts.unsettled > 0) && Instant::now() < expires_at && last_progress_at.elapsed() < CLOSE_DEADLINE / 3
+    while (counts.connections > 0 || counts.unsettled > 0)
+        && Instant::now() < expires_at
+        && last_progress_at.elapsed() < CLOSE_DEADLINE / 3
     {
         sleep(IN_FLIGHT_POLL_INTERVAL).await;
         let next = count_in_flight(daemons).await;
@@ -72,7 +79,8 @@ async fn wait_for_conns_closed(daemons: &[(InstanceName, Channel)]) -> InFlightC
 async fn send_quiesce(daemons: impl Iterator<Item = &(InstanceName, Channel)>, remaining: Duration) {
     let deadline_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     let calls = daemons.map(|(name, channel)| async move {
-        let call = timeout(CALL_TIMEOUT, LifecycleClient::new(channel.clone()).quiesce(QuiesceRequest { deadline_ms })).await;
+        let call =
+            timeout(CALL_TIMEOUT, LifecycleClient::new(channel.clone()).quiesce(QuiesceRequest { deadline_ms })).await;
         if !matches!(call, Ok(Ok(_))) {
             tracing::warn!(%name, "quiesce not taken");
         }
@@ -80,8 +88,8 @@ async fn send_quiesce(daemons: impl Iterator<Item = &(InstanceName, Channel)>, r
     futures_util::future::join_all(calls).await;
 }
 
-/// Sums the work in flight over all daemons. A daemon that does not answer counts as 0, because it is being replaced, and the senders still
-/// have its items.
+/// Sums the work in flight over all daemons. A daemon that does not answer counts as 0, because it is being replaced,
+/// and the senders still have its items.
 async fn count_in_flight(daemons: &[(InstanceName, Channel)]) -> InFlightCounts {
     let calls = daemons.iter().map(|(_, channel)| async move {
         let mut client = LifecycleClient::new(channel.clone());

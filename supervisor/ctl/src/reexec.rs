@@ -26,7 +26,12 @@ pub(crate) async fn run(dir: &Path, output: Output) -> Result<Exit, Failure> {
     let before = client.hello(pb::HelloRequest::default()).await?.into_inner();
     let ready_before = ready_instances(&mut client).await?;
     // Use a longer timeout, because the trial of the new binary takes time.
-    match discovery::dial(dir, REEXEC_TIMEOUT).await?.reexec(pb::ReexecRequest {}).await.map(tonic::Response::into_inner) {
+    match discovery::dial(dir, REEXEC_TIMEOUT)
+        .await?
+        .reexec(pb::ReexecRequest {})
+        .await
+        .map(tonic::Response::into_inner)
+    {
         Ok(pb::ReexecReply { code, message }) => return Err(Failure::with_code(code, message)),
         Err(status) if status.code() == tonic::Code::PermissionDenied => return Err(status.into()),
         // The connection has ended, either because of the reexec or because the supervisor is gone.
@@ -46,16 +51,20 @@ async fn ready_instances(client: &mut Client) -> Result<BTreeSet<String>, Failur
     Ok(status.instances.into_iter().filter(|i| i.state() == State::Ready).map(|i| i.name).collect())
 }
 
-/// Waits until the new supervisor reports the same ready instances as the old one, so that a `status` right after this command gives no
-/// false alarm.
-async fn wait_for_new_supervisor(dir: &Path, old_exec_id: u64, ready_before: &BTreeSet<String>) -> Result<pb::HelloReply, Failure> {
+/// Waits until the new supervisor reports the same ready instances as the old one, so that a `status` right after this
+/// command gives no false alarm.
+async fn wait_for_new_supervisor(
+    dir: &Path,
+    old_exec_id: u64,
+    ready_before: &BTreeSet<String>,
+) -> Result<pb::HelloReply, Failure> {
     let deadline = tokio::time::Instant::now() + CONFIRM_TIMEOUT;
     loop {
         let mut client = discovery::dial(dir, RESPONSE_TIMEOUT).await?;
         if let Ok(reply) = client.hello(pb::HelloRequest::default()).await {
             let reply = reply.into_inner();
-            let confirmed =
-                reply.exec != old_exec_id && ready_instances(&mut client).await.is_ok_and(|ready_now| ready_now.is_superset(ready_before));
+            let confirmed = reply.exec != old_exec_id
+                && ready_instances(&mut client).await.is_ok_and(|ready_now| ready_now.is_superset(ready_before));
             // If some daemons are still missing, one may have died just now. `status` will show it.
             if confirmed || (reply.exec != old_exec_id && tokio::time::Instant::now() > deadline) {
                 return Ok(reply);

@@ -14,7 +14,11 @@ pub(crate) fn plain_table(header: &[&str], right_align_from: usize) -> Table {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     // On a narrow terminal, long cells are wrapped.
-    table.set_content_arrangement(if width().is_some() { ContentArrangement::Dynamic } else { ContentArrangement::Disabled });
+    table.set_content_arrangement(if width().is_some() {
+        ContentArrangement::Dynamic
+    } else {
+        ContentArrangement::Disabled
+    });
     table.set_header(header.iter().copied());
     for (index, column) in table.column_iter_mut().enumerate() {
         column.set_padding((0, 2));
@@ -38,12 +42,16 @@ pub fn micros_as_ms(us: u64) -> String {
 /// Table with the times of a start. Unit of all columns: ms.
 pub fn timing_table(timing: &pb::Timing) -> String {
     let text = timing_text(timing, width());
-    let overhead = timing.overhead_us.map_or(String::new(), |us| format!(" · supervisor overhead {} ms", micros_as_ms(us)));
-    format!("{text}\ntotal ready {} ms{overhead} · SHARE is the part of the total on the critical path", micros_as_ms(timing.total_us))
+    let overhead =
+        timing.overhead_us.map_or(String::new(), |us| format!(" · supervisor overhead {} ms", micros_as_ms(us)));
+    format!(
+        "{text}\ntotal ready {} ms{overhead} · SHARE is the part of the total on the critical path",
+        micros_as_ms(timing.total_us)
+    )
 }
 
-/// Instances on the critical path in the order of their readiness, each with the time at which the one before it was ready. From that
-/// time until its own readiness, the start was waiting for this instance. Unit: µs.
+/// Instances on the critical path in the order of their readiness, each with the time at which the one before it was
+/// ready. From that time until its own readiness, the start was waiting for this instance. Unit: µs.
 pub(crate) fn critical_path(timing: &pb::Timing) -> Vec<(u64, &pb::TimingRow)> {
     let mut rows: Vec<&pb::TimingRow> = timing.rows.iter().filter(|row| row.critical).collect();
     rows.sort_by_key(|row| row.ready_at_us);
@@ -51,7 +59,8 @@ pub(crate) fn critical_path(timing: &pb::Timing) -> Vec<(u64, &pb::TimingRow)> {
     rows.into_iter().map(|row| (std::mem::replace(&mut previous_us, row.ready_at_us), row)).collect()
 }
 
-/// Share of an instance in the total. Both ends of its interval are rounded, not the length, so the shares add up to exactly 100 %.
+/// Share of an instance in the total. Both ends of its interval are rounded, not the length, so the shares add up to
+/// exactly 100 %.
 fn share_of_total(timing: &pb::Timing, name: &str) -> String {
     let permille = |us: u64| (us.saturating_mul(1000) + timing.total_us / 2) / timing.total_us.max(1);
     let on_path = critical_path(timing).into_iter().find(|(_, row)| row.name == name);
@@ -59,15 +68,19 @@ fn share_of_total(timing: &pb::Timing, name: &str) -> String {
     format!("{}.{}%", tenths / 10, tenths % 10)
 }
 
-const TIMING_COLUMNS: [&str; 9] = ["COMPONENT", "WAIT", "FORK+EXEC", "INIT", "HANDSHAKE", "READY AT", "OWN", "SHARE", "CRITICAL"];
+const TIMING_COLUMNS: [&str; 9] =
+    ["COMPONENT", "WAIT", "FORK+EXEC", "INIT", "HANDSHAKE", "READY AT", "OWN", "SHARE", "CRITICAL"];
 /// Columns that are left out on a narrow terminal, in this order.
 const TIMING_OPTIONAL_COLUMNS: [&str; 4] = ["FORK+EXEC", "SHARE", "INIT", "HANDSHAKE"];
 
 fn timing_text(timing: &pb::Timing, width: Option<usize>) -> String {
     let to_cells = |row: &pb::TimingRow| {
         let critical = if row.critical { "*" } else { "" };
-        let times = [row.wait_us, row.exec_us, row.init_us, row.handshake_us, row.ready_at_us, row.own_us].map(micros_as_ms);
-        let cells = std::iter::once(row.name.clone()).chain(times).chain([share_of_total(timing, &row.name), critical.to_owned()]);
+        let times =
+            [row.wait_us, row.exec_us, row.init_us, row.handshake_us, row.ready_at_us, row.own_us].map(micros_as_ms);
+        let cells = std::iter::once(row.name.clone())
+            .chain(times)
+            .chain([share_of_total(timing, &row.name), critical.to_owned()]);
         TIMING_COLUMNS.into_iter().zip(cells).collect()
     };
     let rows: Vec<Row> = timing.rows.iter().map(to_cells).collect();
@@ -77,7 +90,8 @@ fn timing_text(timing: &pb::Timing, width: Option<usize>) -> String {
 /// Cells of one line, by column title.
 pub(crate) type Row = BTreeMap<&'static str, String>;
 
-/// Lines of a table with as many of these columns as fit. `optional`: columns that can be left out, in this order. Cells are never wrapped.
+/// Lines of a table with as many of these columns as fit. `optional`: columns that can be left out, in this order.
+/// Cells are never wrapped.
 pub(crate) fn fit_columns(
     rows: &[Row],
     columns: &[&'static str],
@@ -110,7 +124,9 @@ pub fn stop_table(end: &pb::OpEnd) -> String {
     let count = |outcome: &str| end.stops.iter().filter(|row| row.outcome == outcome).count();
     let outcomes = format!("clean {} · forced {} · gone {}", count("clean"), count("forced"), count("gone"));
     let unfinished = match end.lost {
-        Some(lost) => format!(" · lost {lost} · retry entries {} · pending webhooks {}", end.retry_entries, end.pending_webhooks),
+        Some(lost) => {
+            format!(" · lost {lost} · retry entries {} · pending webhooks {}", end.retry_entries, end.pending_webhooks)
+        }
         // In a partial stop, there is no work to count.
         None if end.partial => String::new(),
         None => " · work under way was not counted".to_owned(),
@@ -123,7 +139,12 @@ pub fn plan_table(plan: &pb::PlanReply) -> String {
     let mut table = plain_table(&["STEP", "T+ MS", "ACTION", "BECAUSE"], 4);
     let format_time = |us: Option<u64>| us.map_or_else(|| "?".to_owned(), micros_as_ms);
     for (index, step) in plan.steps.iter().enumerate() {
-        table.add_row(vec![(index + 1).to_string(), format_time(step.at_us), step.action.clone(), step.because.clone()]);
+        table.add_row(vec![
+            (index + 1).to_string(),
+            format_time(step.at_us),
+            step.action.clone(),
+            step.because.clone(),
+        ]);
     }
     if plan.total_us.is_some() && !plan.steps.is_empty() {
         table.add_row(vec![String::new(), format_time(plan.total_us), "done".to_owned(), String::new()]);
@@ -164,7 +185,13 @@ mod tests {
     #[test]
     fn formats_ms_with_thousands_separators() {
         assert_eq!(
-            [micros_as_ms(0), micros_as_ms(949), micros_as_ms(950), micros_as_ms(1_062_900), micros_as_ms(12_345_678_900)],
+            [
+                micros_as_ms(0),
+                micros_as_ms(949),
+                micros_as_ms(950),
+                micros_as_ms(1_062_900),
+                micros_as_ms(12_345_678_900)
+            ],
             ["0.0", "0.9", "1.0", "1,062.9", "12,345,678.9"]
         );
     }
@@ -195,17 +222,27 @@ mod tests {
         let row = pb::TimingRow { name: "worker.channel@0".into(), own_us: 1_234_567, ..Default::default() };
         let timing = pb::Timing { rows: vec![row], total_us: 2_000_000, sum_us: 0, overhead_us: None };
         let titles = |width| timing_text(&timing, width).lines().next().unwrap_or_default().to_owned();
-        assert!(titles(None).contains("FORK+EXEC") && titles(Some(75)).contains("SHARE") && !titles(Some(75)).contains("FORK+EXEC"));
+        assert!(
+            titles(None).contains("FORK+EXEC")
+                && titles(Some(75)).contains("SHARE")
+                && !titles(Some(75)).contains("FORK+EXEC")
+        );
         let text = timing_text(&timing, Some(60));
         assert!(text.lines().all(|l| l.chars().count() <= 60) && text.contains("1,234.6"), "{text}");
     }
 
     #[test]
     fn stop_table_counts_outcomes() {
-        let stop = |name: &str, outcome: &str| pb::StopRow { name: name.into(), outcome: outcome.into(), took_us: 1000 };
-        let end =
-            pb::OpEnd { stops: vec![stop("a", "clean"), stop("b", "forced"), stop("c", "clean")], lost: Some(3), ..Default::default() };
-        assert!(stop_table(&end).ends_with("clean 2 · forced 1 · gone 0 · lost 3 · retry entries 0 · pending webhooks 0"));
+        let stop =
+            |name: &str, outcome: &str| pb::StopRow { name: name.into(), outcome: outcome.into(), took_us: 1000 };
+        let end = pb::OpEnd {
+            stops: vec![stop("a", "clean"), stop("b", "forced"), stop("c", "clean")],
+            lost: Some(3),
+            ..Default::default()
+        };
+        assert!(
+            stop_table(&end).ends_with("clean 2 · forced 1 · gone 0 · lost 3 · retry entries 0 · pending webhooks 0")
+        );
         assert!(stop_table(&pb::OpEnd { lost: None, ..end }).ends_with("gone 0 · work under way was not counted"));
     }
 }

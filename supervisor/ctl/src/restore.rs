@@ -1,5 +1,5 @@
-//! `wkctl restore`: checks a backup, or unpacks it into an empty data folder while the node is stopped. Steps that need the database are
-//! written to a [`RestoreMarker`], and the node carries them out at its first start.
+//! `wkctl restore`: checks a backup, or unpacks it into an empty data folder while the node is stopped. Steps that need
+//! the database are written to a [`RestoreMarker`], and the node carries them out at its first start.
 
 mod input;
 mod running_node;
@@ -40,8 +40,14 @@ pub fn awaits_first_start(data_dir: &Path) -> bool {
 }
 
 /// Restores or checks a backup.
-pub(crate) async fn run(args: &RestoreArgs, runtime_dir: Option<&Path>, output: Output, env: &Env) -> Result<Exit, Failure> {
-    let mut paths = if args.check { None } else { Some(TargetPaths::resolve(args.config.as_deref(), args.data.as_deref(), env)?) };
+pub(crate) async fn run(
+    args: &RestoreArgs,
+    runtime_dir: Option<&Path>,
+    output: Output,
+    env: &Env,
+) -> Result<Exit, Failure> {
+    let mut paths =
+        if args.check { None } else { Some(TargetPaths::resolve(args.config.as_deref(), args.data.as_deref(), env)?) };
     paths.iter_mut().for_each(|paths| paths.runtime_bases.extend(runtime_dir.map(Path::to_owned)));
     let args = args.clone();
     let cancelled = Arc::new(AtomicBool::new(false));
@@ -87,14 +93,16 @@ fn describe_backup(name: &str, manifest: &Manifest, output: Output) -> String {
     let Manifest { version, cluster, node, created_at_ms, base, files, .. } = manifest;
     let size: u64 = files.iter().map(|file| file.bytes).sum();
     let since_ms = base.as_ref().map(|base| base.created_at_ms);
-    let base_note = since_ms.map_or_else(String::new, |ms| format!("; it needs the full backup of {}", format_time(ms)));
+    let base_note =
+        since_ms.map_or_else(String::new, |ms| format!("; it needs the full backup of {}", format_time(ms)));
     let text = format!(
         "{name} is whole: {}, all that node {node} had at {}, release {version}{base_note}",
         format_bytes(size),
         format_time(*created_at_ms)
     );
     let value = json!({
-        "file": name, "whole": true, "bytes": size, "files": files.len(), "moment_ms": created_at_ms, "since_ms": since_ms, "version": version,
+        "file": name, "whole": true, "bytes": size, "files": files.len(), "moment_ms": created_at_ms,
+            "since_ms": since_ms, "version": version,
         "node": node, "cluster": cluster,
     });
     json::render_line(output, &value, &text, name)
@@ -129,7 +137,8 @@ fn check_preconditions(newest: &Manifest, paths: &TargetPaths, total_bytes: u64,
     if now_ms < newest.created_at_ms {
         let (now, backup_time) = (format_time(now_ms), format_time(newest.created_at_ms));
         return usage_failure(format!(
-            "the clock of this machine says {now}, and the backup is of {backup_time}: set the clock, or message ids would repeat"
+            "the clock of this machine says {now}, and the backup is of {backup_time}: set the clock, or message ids \
+             would repeat"
         ));
     }
     running_node::ensure_stopped(paths)?;
@@ -161,12 +170,17 @@ impl RestoreOptions {
     }
 }
 
-/// Security settings of the backed-up node: those that its cluster daemon was using, and those that only its configuration file had.
+/// Security settings of the backed-up node: those that its cluster daemon was using, and those that only its
+/// configuration file had.
 fn required_protections(newest: &Manifest, staged_restore: &StagedRestore) -> Vec<String> {
-    let loaded_file = wk_config::load_file(Some(&staged_restore.staging_path(CONFIG_ENTRY)), true, &wk_config::Inputs::default());
+    let loaded_file =
+        wk_config::load_file(Some(&staged_restore.staging_path(CONFIG_ENTRY)), true, &wk_config::Inputs::default());
     let defaults = wk_config::Config::default().protections();
-    let configured =
-        loaded_file.map(|loaded| loaded.config.protections()).unwrap_or_default().into_iter().filter(|setting| !defaults.contains(setting));
+    let configured = loaded_file
+        .map(|loaded| loaded.config.protections())
+        .unwrap_or_default()
+        .into_iter()
+        .filter(|setting| !defaults.contains(setting));
     let all: BTreeSet<String> = newest.protections.iter().cloned().chain(configured).collect();
     all.into_iter().collect()
 }
@@ -188,7 +202,8 @@ fn restore(
     let mut lost = Vec::new();
     let mut is_verified = true;
     // From the full backup, take only the table files that the increment names.
-    let from_base: BTreeSet<&str> = newest.base.iter().flat_map(|base| &base.files).map(|file_entry| file_entry.name.as_str()).collect();
+    let from_base: BTreeSet<&str> =
+        newest.base.iter().flat_map(|base| &base.files).map(|file_entry| file_entry.name.as_str()).collect();
     for BackupInput { name, reader } in backup_inputs.into_ordered() {
         let is_newest = *reader.manifest() == newest;
         let names = reader.manifest().files.iter().map(|file_entry| file_entry.name.clone());
@@ -198,14 +213,17 @@ fn restore(
             progress.update(done_bytes);
             !cancelled.load(Ordering::Relaxed)
         };
-        let target_path =
-            |file_entry: &FileEntry| selected.contains(&file_entry.name).then(|| staged_restore.staging_path(&file_entry.name));
+        let target_path = |file_entry: &FileEntry| {
+            selected.contains(&file_entry.name).then(|| staged_restore.staging_path(&file_entry.name))
+        };
         let result = reader.read(target_path, on_progress).map_err(|err| read_failure(&name, &err))?;
         if !options.salvage {
             ensure_intact(&name, &result)?;
         }
         is_verified &= result.verified;
-        lost.extend(result.damage.into_iter().filter(|damage| damage.is_data_lost() && selected.contains(&damage.name)));
+        lost.extend(
+            result.damage.into_iter().filter(|damage| damage.is_data_lost() && selected.contains(&damage.name)),
+        );
     }
     drop(progress);
     for damage in &lost {
@@ -215,7 +233,8 @@ fn restore(
         }
     }
     let needs_repair = !is_verified || lost.iter().any(|damage| damage.name.starts_with("cluster/"));
-    let protections = if options.ignore_protections { Vec::new() } else { required_protections(&newest, &staged_restore) };
+    let protections =
+        if options.ignore_protections { Vec::new() } else { required_protections(&newest, &staged_restore) };
     let marker = RestoreMarker {
         created_at_ms: newest.created_at_ms,
         id_time_max_ms: newest.id_time_max_ms,
@@ -237,12 +256,13 @@ fn missing_protections(paths: &TargetPaths, marker: &RestoreMarker, settings_fil
     let file = settings_file.filter(|_| paths.has_no_config);
     let loaded = wk_config::load_file(file, true, &wk_config::Inputs::default());
     let from_backup = loaded.map(|loaded| loaded.config.protections()).unwrap_or_default();
-    let is_set = |setting: &&String| paths.protections.contains(setting) || file.is_some() && from_backup.contains(setting);
+    let is_set =
+        |setting: &&String| paths.protections.contains(setting) || file.is_some() && from_backup.contains(setting);
     marker.protections.iter().filter(|setting| !is_set(setting)).cloned().collect()
 }
 
-/// Reports the result. `settings_file`: file with the settings of the backup; `renamed_paths`: folders that were restored under another name, because
-/// the usual one was not empty.
+/// Reports the result. `settings_file`: file with the settings of the backup; `renamed_paths`: folders that were
+/// restored under another name, because the usual one was not empty.
 fn print_result(
     paths: &TargetPaths,
     marker: &RestoreMarker,
@@ -259,12 +279,17 @@ fn print_result(
         text += "\nthe first start repairs the database, which takes as long as reading all of it";
     }
     if let Some(settings_file) = &settings_file {
-        text +=
-            &format!("\nthe settings of the backup, without the old machine's addresses, folders and cluster: {}", settings_file.display());
+        text += &format!(
+            "\nthe settings of the backup, without the old machine's addresses, folders and cluster: {}",
+            settings_file.display()
+        );
     }
     let missing = missing_protections(paths, marker, settings_file.as_deref());
     if !missing.is_empty() {
-        text += &format!("\nthe node only starts with these security settings of the backup, so set them first: {}", missing.join(", "));
+        text += &format!(
+            "\nthe node only starts with these security settings of the backup, so set them first: {}",
+            missing.join(", ")
+        );
     }
     text += &format!("\nstart the node: {}", paths.start_command(settings_file.as_deref()));
     let renamed_paths: Vec<PathBuf> = settings_file.into_iter().chain(renamed_paths).collect();

@@ -17,8 +17,8 @@ use crate::installation::SUPERVISOR_UNIT;
 use crate::ops::Operation;
 use crate::status_extras::StatusExtras;
 use crate::{
-    alerts, analyze, backup, complete, conversations, discovery, events, graph, import, json, logs, manager, nodes, ops, plugins, reexec,
-    restore, status, supervisor_unit, systemd, webhooks, why,
+    alerts, analyze, backup, complete, conversations, discovery, events, graph, import, json, logs, manager, nodes,
+    ops, plugins, reexec, restore, status, supervisor_unit, systemd, webhooks, why,
 };
 
 /// Runs one command. Returns an exit code of the table in `docs/operate.md`.
@@ -55,29 +55,50 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
         Command::Conversations { command: ConversationsCommand::Rebuild } => {
             return conversations::rebuild(runtime_dir.as_deref(), node, output, env).await;
         }
-        Command::Nodes { command } => return nodes::run(command.as_ref(), (runtime_dir.as_deref(), node), output, env).await,
+        Command::Nodes { command } => {
+            return nodes::run(command.as_ref(), (runtime_dir.as_deref(), node), output, env).await;
+        }
         Command::Backup(args) => return backup::run(args, runtime_dir.as_deref(), node, output, env).await,
         Command::Restore(args) => return restore::run(args, runtime_dir.as_deref(), output, env).await,
         Command::Import(args) => return import::run(args, runtime_dir.as_deref(), node, output, env).await,
         Command::Plugins => {
-            return plugins::list(plugins::connect(runtime_dir.as_deref(), node, env).await?, output, status::terminal_paint(env)).await;
+            return plugins::list(
+                plugins::connect(runtime_dir.as_deref(), node, env).await?,
+                output,
+                status::terminal_paint(env),
+            )
+            .await;
         }
         Command::Plugin { command } => {
             return match command.to_webhook_command() {
                 Some(command) => {
-                    webhooks::run(webhooks::connect_plugin_host(runtime_dir.as_deref(), node, env).await?, &command, output).await
+                    webhooks::run(
+                        webhooks::connect_plugin_host(runtime_dir.as_deref(), node, env).await?,
+                        &command,
+                        output,
+                    )
+                    .await
                 }
                 None => plugins::run(plugins::connect(runtime_dir.as_deref(), node, env).await?, command, output).await,
             };
         }
         Command::Webhooks => {
-            return webhooks::list(webhooks::connect(runtime_dir.as_deref(), node, env).await?, output, status::terminal_paint(env)).await;
+            return webhooks::list(
+                webhooks::connect(runtime_dir.as_deref(), node, env).await?,
+                output,
+                status::terminal_paint(env),
+            )
+            .await;
         }
         Command::Webhook { command } => {
             return webhooks::run(webhooks::connect(runtime_dir.as_deref(), node, env).await?, command, output).await;
         }
-        Command::Alerts => return alerts::list(alerts::connect(runtime_dir.as_deref(), node, env).await?, output).await,
-        Command::Alert { command } => return alerts::run(alerts::connect(runtime_dir.as_deref(), node, env).await?, command, output).await,
+        Command::Alerts => {
+            return alerts::list(alerts::connect(runtime_dir.as_deref(), node, env).await?, output).await;
+        }
+        Command::Alert { command } => {
+            return alerts::run(alerts::connect(runtime_dir.as_deref(), node, env).await?, command, output).await;
+        }
         Command::Manager { command: ManagerCommand::Password { stdin } } => {
             return manager::set_password(runtime_dir.as_deref(), node, *stdin, output, env).await;
         }
@@ -116,13 +137,23 @@ async fn run(cli: Cli, env: &Env) -> Result<Exit, Failure> {
     let dir = discovery::node_dir(runtime_dir.as_deref(), node, env)?;
     let result = match command {
         Command::Reexec => reexec::run(&dir, output).await,
-        command => run_supervisor_command(discovery::dial(&dir, RESPONSE_TIMEOUT).await?, command, &dir, output, env).await,
+        command => {
+            run_supervisor_command(discovery::dial(&dir, RESPONSE_TIMEOUT).await?, command, &dir, output, env).await
+        }
     };
-    result.map_err(|error| if error.is_unresponsive { failure::unresponsive_supervisor(&dir, &error.message) } else { error })
+    result.map_err(
+        |error| if error.is_unresponsive { failure::unresponsive_supervisor(&dir, &error.message) } else { error },
+    )
 }
 
 /// Commands for the supervisor. `dir`: runtime folder of its node.
-async fn run_supervisor_command(mut client: Client, command: Command, dir: &Path, output: Output, env: &Env) -> Result<Exit, Failure> {
+async fn run_supervisor_command(
+    mut client: Client,
+    command: Command,
+    dir: &Path,
+    output: Output,
+    env: &Env,
+) -> Result<Exit, Failure> {
     let paint = status::terminal_paint(env);
     match command {
         Command::Start { names, no_rollback, keep_going, waiting: op_options } => {
@@ -130,7 +161,15 @@ async fn run_supervisor_command(mut client: Client, command: Command, dir: &Path
             ops::run(client, Operation::Start(request), &op_options, output).await
         }
         Command::Stop { names, cascade, force_alone, fast, now, supervisor, waiting: op_options } => {
-            let request = pb::OpRequest { names, cascade, force_alone, fast, now, supervisor_too: supervisor, ..op_options.to_request() };
+            let request = pb::OpRequest {
+                names,
+                cascade,
+                force_alone,
+                fast,
+                now,
+                supervisor_too: supervisor,
+                ..op_options.to_request()
+            };
             stop(client, request, &op_options, output).await
         }
         Command::Restart { names, cascade, fast, now, verbose, waiting: op_options } => {
@@ -140,13 +179,15 @@ async fn run_supervisor_command(mut client: Client, command: Command, dir: &Path
         Command::Roll { names, max_unavailable, surge, canary, min_ready, waiting: op_options } => {
             let min_ready_ms = u64::try_from(min_ready.as_millis()).unwrap_or(u64::MAX).max(1);
             let max_unavailable = max_unavailable.unwrap_or(0);
-            let request = pb::OpRequest { names, max_unavailable, surge, canary, min_ready_ms, ..op_options.to_request() };
+            let request =
+                pb::OpRequest { names, max_unavailable, surge, canary, min_ready_ms, ..op_options.to_request() };
             ops::run(client, Operation::Roll(request), &op_options, output).await
         }
         Command::Scale { pool, waiting: op_options } => {
             let replicas = pool.target_size(&mut client).await?;
             let pb::OpRequest { idempotency_key, no_wait, cancel_on_disconnect, .. } = op_options.to_request();
-            let request = pb::ScaleRequest { daemon: pool.pool, replicas, idempotency_key, no_wait, cancel_on_disconnect };
+            let request =
+                pb::ScaleRequest { daemon: pool.pool, replicas, idempotency_key, no_wait, cancel_on_disconnect };
             ops::run(client, Operation::Scale(request), &op_options, output).await
         }
         Command::Op { command: OpCommand::Wait { id, timeout } } => {
@@ -155,14 +196,19 @@ async fn run_supervisor_command(mut client: Client, command: Command, dir: &Path
         Command::Status { alive: true, .. } => status::check_alive(client).await,
         Command::Status { names, watch, deep, wide, .. } => {
             // The live view only shows processes.
-            let extras = if watch || !names.is_empty() { StatusExtras::default() } else { StatusExtras::query(Some(dir), None, env).await };
+            let extras = if watch || !names.is_empty() {
+                StatusExtras::default()
+            } else {
+                StatusExtras::query(Some(dir), None, env).await
+            };
             status::run(client, status::StatusOptions { names, watch, deep, wide, output, extras }, env).await
         }
         Command::Top => status::top(client, env).await,
         Command::Why { name } => why::run(client, name, output, paint).await,
         Command::Events { names, follow, since } => {
             // Convert the time to an age. It is at least 1, because 0 means all events.
-            let since_ms = since.map_or(0, |time_ms| u64::try_from(unix_ms()).unwrap_or(0).saturating_sub(time_ms).max(1));
+            let since_ms =
+                since.map_or(0, |time_ms| u64::try_from(unix_ms()).unwrap_or(0).saturating_sub(time_ms).max(1));
             events::run(client, pb::EventsRequest { since_ms, follow, names }, output, paint).await
         }
         Command::Logs { names, follow, lines, since, level } => {
@@ -175,12 +221,17 @@ async fn run_supervisor_command(mut client: Client, command: Command, dir: &Path
             json::print(output, &json::to_value(&graph), names, || graph::draw(&graph, format, live, paint))
         }
         Command::Reload { apply, dry_run, .. } => reload(client, apply, dry_run, output).await,
-        Command::Hold { names } => print_reply(&client.hold(pb::HoldRequest { names, on: true }).await?.into_inner(), output),
-        Command::Unhold { names } => print_reply(&client.hold(pb::HoldRequest { names, on: false }).await?.into_inner(), output),
-        Command::Reset { names } => print_reply(&client.reset(pb::NamesRequest { names }).await?.into_inner(), output),
-        Command::Signal { name, signal } => {
-            print_reply(&client.signal(pb::SignalRequest { names: vec![name], signal, back_after_ms: None }).await?.into_inner(), output)
+        Command::Hold { names } => {
+            print_reply(&client.hold(pb::HoldRequest { names, on: true }).await?.into_inner(), output)
         }
+        Command::Unhold { names } => {
+            print_reply(&client.hold(pb::HoldRequest { names, on: false }).await?.into_inner(), output)
+        }
+        Command::Reset { names } => print_reply(&client.reset(pb::NamesRequest { names }).await?.into_inner(), output),
+        Command::Signal { name, signal } => print_reply(
+            &client.signal(pb::SignalRequest { names: vec![name], signal, back_after_ms: None }).await?.into_inner(),
+            output,
+        ),
         Command::Op { command: OpCommand::Cancel { id } } => {
             print_reply(&client.cancel_op(pb::OpId { op: id }).await?.into_inner(), output)
         }
@@ -194,11 +245,17 @@ async fn run_supervisor_command(mut client: Client, command: Command, dir: &Path
     }
 }
 
-async fn stop(mut client: Client, request: pb::OpRequest, op_options: &OpOptions, output: Output) -> Result<Exit, Failure> {
+async fn stop(
+    mut client: Client,
+    request: pb::OpRequest,
+    op_options: &OpOptions,
+    output: Output,
+) -> Result<Exit, Failure> {
     if !request.names.is_empty() || op_options.dry_run {
         return ops::run(client, Operation::Stop(request), op_options, output).await;
     }
-    let (supervisor_pid, stops_supervisor) = (client.hello(pb::HelloRequest::default()).await?.into_inner().pid, request.supervisor_too);
+    let (supervisor_pid, stops_supervisor) =
+        (client.hello(pb::HelloRequest::default()).await?.into_inner().pid, request.supervisor_too);
     let exit = ops::run(client, Operation::Stop(request), op_options, output).await?;
     if stops_supervisor {
         supervisor_unit::wait_for_exit(supervisor_pid).await;
@@ -220,7 +277,9 @@ async fn reload(mut client: Client, apply: bool, dry_run: bool, output: Output) 
     if reply.code != 0 {
         return Err(Failure::with_code(reply.code, reply.message));
     }
-    let summary = || reply.warnings.iter().fold(reply.message.clone(), |summary, warning| format!("{summary}\nwarning: {warning}"));
+    let summary = || {
+        reply.warnings.iter().fold(reply.message.clone(), |summary, warning| format!("{summary}\nwarning: {warning}"))
+    };
     let table = || {
         if reply.changes.is_empty() {
             return summary();
@@ -237,7 +296,12 @@ async fn reload(mut client: Client, apply: bool, dry_run: bool, output: Output) 
         }
         format!("{}\n{}", crate::report::render(&table), summary())
     };
-    json::print(output, &json::to_value(&reply), reply.changes.iter().map(|change| change.key.as_str()).collect(), table)?;
+    json::print(
+        output,
+        &json::to_value(&reply),
+        reply.changes.iter().map(|change| change.key.as_str()).collect(),
+        table,
+    )?;
     if reply.op == 0 {
         return Ok(Exit::Success);
     }

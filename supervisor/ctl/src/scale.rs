@@ -19,7 +19,8 @@ impl FromStr for Resize {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (pool, number) = text.split_once('=').ok_or("expected POOL=N, such as worker.channel=4 or worker.channel=+1")?;
+        let (pool, number) =
+            text.split_once('=').ok_or("expected POOL=N, such as worker.channel=4 or worker.channel=+1")?;
         let is_relative = number.starts_with(['+', '-']);
         let number = number.parse().map_err(|_| format!("{number:?} is not a number of workers"))?;
         Ok(Self { pool: pool.to_owned(), number, is_relative })
@@ -38,16 +39,19 @@ impl Resize {
             return Ok(self.applied_to(0));
         }
         let settings = client.settings(pb::SettingsRequest {}).await?.into_inner().settings;
-        let snapshot = client.status(pb::StatusRequest { names: vec![self.pool.clone()], deep: false }).await?.into_inner();
+        let snapshot =
+            client.status(pb::StatusRequest { names: vec![self.pool.clone()], deep: false }).await?.into_inner();
         // The supervisor refuses an unknown pool, whatever the size is.
         Ok(self.applied_to(requested_size(&self.pool, &snapshot, &settings).unwrap_or(1)))
     }
 }
 
-/// Size that was last requested: by an unfinished operation, an earlier command, or the configuration. The number of processes can differ
-/// from it, because a roll adds temporary workers, and removed workers take time to stop.
+/// Size that was last requested: by an unfinished operation, an earlier command, or the configuration. The number of
+/// processes can differ from it, because a roll adds temporary workers, and removed workers take time to stop.
 fn requested_size(pool: &str, snapshot: &pb::Snapshot, settings: &[pb::Setting]) -> Option<u32> {
-    let size = |op: &pb::OpSummary| Some((op.op, op.names.first()?.strip_prefix(pool)?.strip_prefix('=')?.parse::<u32>().ok()?));
+    let size = |op: &pb::OpSummary| {
+        Some((op.op, op.names.first()?.strip_prefix(pool)?.strip_prefix('=')?.parse::<u32>().ok()?))
+    };
     let pending = snapshot.ops.iter().filter(|op| op.kind == "scale").filter_map(size).max().map(|(_, size)| size);
     let overridden = snapshot.overrides.iter().find(|o| o.daemon == pool).map(|o| o.slots);
     let key = pool.replacen("worker.", "workers.", 1);
@@ -60,7 +64,8 @@ mod tests {
 
     #[test]
     fn signed_number_is_relative() {
-        let apply_to_four = |number: &str| format!("worker.push={number}").parse::<Resize>().ok().map(|resize| resize.applied_to(4));
+        let apply_to_four =
+            |number: &str| format!("worker.push={number}").parse::<Resize>().ok().map(|resize| resize.applied_to(4));
         assert_eq!(["1", "+1", "-1", "+0", "-9"].map(apply_to_four), [1, 5, 3, 4, 0].map(Some));
         assert_eq!(["", "+", "++1", "+-1", " 1", "1.5", "+99999999999"].map(apply_to_four), [None; 7]);
     }
@@ -72,7 +77,8 @@ mod tests {
         assert_eq!(requested_size("worker.push", &snapshot, &settings), Some(2));
         snapshot.overrides.push(pb::Override { daemon: "worker.push".into(), slots: 4, configured: 2 });
         assert_eq!(requested_size("worker.push", &snapshot, &settings), Some(4));
-        let scale = |op, name: &str| pb::OpSummary { op, kind: "scale".into(), names: vec![name.into()], ..Default::default() };
+        let scale =
+            |op, name: &str| pb::OpSummary { op, kind: "scale".into(), names: vec![name.into()], ..Default::default() };
         snapshot.ops = vec![scale(9, "worker.user=7"), scale(8, "worker.push=3"), scale(7, "worker.push=6")];
         assert_eq!(requested_size("worker.push", &snapshot, &settings), Some(3));
     }

@@ -11,7 +11,8 @@ pub(crate) fn height() -> Option<usize> {
     rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_row)).filter(|h| *h > 0)
 }
 
-/// Joins parts with `separator` into lines of at most `width` columns. All lines but the first begin with `indent`. Parts are never cut.
+/// Joins parts with `separator` into lines of at most `width` columns. All lines but the first begin with `indent`.
+/// Parts are never cut.
 pub(crate) fn wrap_parts(parts: &[String], separator: &str, indent: &str, width: Option<usize>) -> String {
     let (mut text, mut column) = (String::new(), 0);
     for (index, part) in parts.iter().enumerate() {

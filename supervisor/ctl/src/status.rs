@@ -25,7 +25,8 @@ use crate::unit_sets::{self, UnitSet};
 
 /// Redraw at least this often, so that ages and CPU use stay up to date.
 const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest usual time of a start. If a start takes longer, the node waits for something that a restart would not fix. Unit: ms.
+/// Longest usual time of a start. If a start takes longer, the node waits for something that a restart would not fix.
+/// Unit: ms.
 const STARTUP_GRACE_MS: u64 = 60_000;
 /// Events below the table of `wkctl top`.
 const TOP_EVENT_COUNT: usize = 8;
@@ -61,8 +62,11 @@ pub(crate) async fn run(mut client: Client, mut options: StatusOptions, env: &En
     if unit_sets::is_in_supervisor_unit(snapshot.supervisor_pid) {
         options.extras.units_warning = unit_sets::boot_warning(Some(UnitSet::Service));
     }
-    let traffic =
-        if options.shows_traffic() && snapshot.admitted { Some(TrafficMeter::start(client).await.next_line().await) } else { None };
+    let traffic = if options.shows_traffic() && snapshot.admitted {
+        Some(TrafficMeter::start(client).await.next_line().await)
+    } else {
+        None
+    };
     writeln!(io::stdout(), "{}", render_with_traffic(&snapshot, &options, layout, traffic))?;
     Ok(exit_code(&snapshot, !options.names.is_empty()))
 }
@@ -82,16 +86,19 @@ async fn fetch_snapshot(client: &mut Client, options: &StatusOptions) -> Result<
 async fn watch(mut client: Client, options: &StatusOptions, layout: Layout) -> Result<Exit, Failure> {
     // Report an unknown name before the screen is cleared.
     let result = Cell::new(exit_code(&fetch_snapshot(&mut client, options).await?, !options.names.is_empty()));
-    let mut changes = client.watch_status(pb::StatusRequest { names: options.names.clone(), deep: false }).await?.into_inner();
+    let mut changes =
+        client.watch_status(pb::StatusRequest { names: options.names.clone(), deep: false }).await?.into_inner();
     let is_periodic = options.output == Output::Table && io::stdout().is_terminal();
     let view = async |live_view: &LiveView| {
-        let mut traffic_meter = if is_periodic && options.shows_traffic() { Some(TrafficMeter::start(client.clone()).await) } else { None };
+        let mut traffic_meter =
+            if is_periodic && options.shows_traffic() { Some(TrafficMeter::start(client.clone()).await) } else { None };
         let (mut tick, mut traffic) = (ticker(), None);
         loop {
             // Both branches are cancel-safe: a stream, a timer.
             tokio::select! {
                 change = changes.message() => if change?.is_none() { return Ok(()) },
-                _ = tick.tick(), if is_periodic => if let Some(traffic_meter) = &mut traffic_meter { traffic = Some(traffic_meter.next_line().await) },
+                _ = tick.tick(), if is_periodic =>
+                    if let Some(traffic_meter) = &mut traffic_meter { traffic = Some(traffic_meter.next_line().await) },
             }
             let snapshot = fetch_snapshot(&mut client, options).await?;
             result.set(exit_code(&snapshot, !options.names.is_empty()));
@@ -128,8 +135,9 @@ pub(crate) fn exit_code(snapshot: &pb::Snapshot, has_names: bool) -> Exit {
     }
 }
 
-/// Health check for a container. The supervisor restarts failed daemons by itself, and restarting the container does not help against problems of
-/// other nodes, a full disk or a wrong setting. So the check only fails if the supervisor does not answer, or during the first minute of a start.
+/// Health check for a container. The supervisor restarts failed daemons by itself, and restarting the container does
+/// not help against problems of other nodes, a full disk or a wrong setting. So the check only fails if the supervisor
+/// does not answer, or during the first minute of a start.
 pub(crate) async fn check_alive(mut client: Client) -> Result<Exit, Failure> {
     Ok(health_exit_code(&client.status(pb::StatusRequest::default()).await?.into_inner()))
 }
@@ -138,9 +146,16 @@ fn health_exit_code(snapshot: &pb::Snapshot) -> Exit {
     if snapshot.admitted || snapshot.up_ms > STARTUP_GRACE_MS { Exit::Success } else { Exit::Failed }
 }
 
-fn render_with_traffic(snapshot: &pb::Snapshot, options: &StatusOptions, layout: Layout, traffic: Option<String>) -> String {
+fn render_with_traffic(
+    snapshot: &pb::Snapshot,
+    options: &StatusOptions,
+    layout: Layout,
+    traffic: Option<String>,
+) -> String {
     let traffic = traffic.map(|line| format!("\n  {line}")).unwrap_or_default();
-    render(snapshot, layout, options.output, &options.extras, || status_table::render_header(snapshot, layout) + &traffic)
+    render(snapshot, layout, options.output, &options.extras, || {
+        status_table::render_header(snapshot, layout) + &traffic
+    })
 }
 
 /// The status in the requested format. `header`: text above the table.
@@ -179,13 +194,20 @@ fn cpu_rates(before: &pb::Snapshot, now: &pb::Snapshot) -> BTreeMap<String, u64>
 
 /// `wkctl top`: traffic, processes by CPU use, operations, and the last events.
 pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> {
-    let options =
-        StatusOptions { names: Vec::new(), watch: true, deep: false, wide: false, output: Output::Table, extras: StatusExtras::default() };
+    let options = StatusOptions {
+        names: Vec::new(),
+        watch: true,
+        deep: false,
+        wide: false,
+        output: Output::Table,
+        extras: StatusExtras::default(),
+    };
     let mut before = fetch_snapshot(&mut client, &options).await?;
     let request = pb::EventsRequest { since_ms: 600_000, follow: true, names: Vec::new() };
     let mut events = client.events(request).await?.into_inner();
     let view = async |live_view: &LiveView| {
-        let (mut traffic_meter, mut tick, mut recent_events) = (TrafficMeter::start(client.clone()).await, ticker(), Vec::new());
+        let (mut traffic_meter, mut tick, mut recent_events) =
+            (TrafficMeter::start(client.clone()).await, ticker(), Vec::new());
         loop {
             // Both branches are cancel-safe: a stream, a timer.
             tokio::select! {
@@ -205,7 +227,8 @@ pub(crate) async fn top(mut client: Client, env: &Env) -> Result<Exit, Failure> 
             before = snapshot.clone();
             snapshot.instances.sort_by_key(|i| std::cmp::Reverse(rates.get(&i.name).copied().unwrap_or(0)));
             let layout = Layout { paint: terminal_paint(env), wide: false, width: crate::screen::width() };
-            let (header, rows) = (status_table::render_header(&snapshot, layout), status_table::render_flat(&snapshot, layout, &rates));
+            let (header, rows) =
+                (status_table::render_header(&snapshot, layout), status_table::render_flat(&snapshot, layout, &rates));
             let key_hint = if io::stdin().is_terminal() && io::stdout().is_terminal() { "   (q: quit)" } else { "" };
             live_view.draw(&format!("{header}\n  {traffic}{key_hint}\n\n{rows}\n\n{}", recent_events.join("\n")))?;
         }
@@ -243,7 +266,8 @@ mod tests {
 
     #[test]
     fn alive_fails_only_during_startup_grace() {
-        let health_for = |admitted, up_ms| health_exit_code(&pb::Snapshot { admitted, up_ms, ..snapshot(&[(State::Backoff, 0)]) });
+        let health_for =
+            |admitted, up_ms| health_exit_code(&pb::Snapshot { admitted, up_ms, ..snapshot(&[(State::Backoff, 0)]) });
         assert_eq!(health_for(true, 5_000), Exit::Success, "the supervisor starts the process again");
         assert_eq!(
             (health_for(false, 5_000), health_for(false, 90_000)),
@@ -254,16 +278,19 @@ mod tests {
 
     #[test]
     fn last_backup_is_shown_above_the_table() {
-        let (status, layout) = (snapshot(&[(State::Ready, 0)]), Layout { paint: Paint { enabled: false }, wide: false, width: None });
-        let render_as =
-            |output, backup| render(&status, layout, output, &StatusExtras { backup, ..StatusExtras::default() }, || "head".to_owned());
+        let (status, layout) =
+            (snapshot(&[(State::Ready, 0)]), Layout { paint: Paint { enabled: false }, wide: false, width: None });
+        let render_as = |output, backup| {
+            render(&status, layout, output, &StatusExtras { backup, ..StatusExtras::default() }, || "head".to_owned())
+        };
         let last_backup = LastBackup { moment_ms: 0, bytes: 7 };
         assert!(
             render_as(Output::Table, Some(last_backup)).starts_with("head\n  no backup")
                 && render_as(Output::Table, None).starts_with("head\n\n")
         );
         assert!(
-            render_as(Output::Json, Some(last_backup)).contains("\"backup_bytes\": 7") && !render_as(Output::Json, None).contains("backup")
+            render_as(Output::Json, Some(last_backup)).contains("\"backup_bytes\": 7")
+                && !render_as(Output::Json, None).contains("backup")
         );
     }
 

@@ -1,5 +1,5 @@
-//! Additional information for `wkctl status` that is not in the snapshot: state of the cluster, time of the last backup, and conflicts
-//! between systemd units.
+//! Additional information for `wkctl status` that is not in the snapshot: state of the cluster, time of the last
+//! backup, and conflicts between systemd units.
 
 use std::path::Path;
 use std::time::Duration;
@@ -30,15 +30,18 @@ pub(crate) struct StatusExtras {
 impl StatusExtras {
     /// Asks the cluster daemon. It may not answer, or this user may lack the permission.
     pub(crate) async fn query(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Self {
-        let dialled = tokio::time::timeout(QUERY_TIMEOUT, daemon_client::dial(Daemon::Cluster, runtime_dir, node, env)).await;
+        let dialled =
+            tokio::time::timeout(QUERY_TIMEOUT, daemon_client::dial(Daemon::Cluster, runtime_dir, node, env)).await;
         let Ok(Ok(channel)) = dialled else { return Self::default() };
         let (mut admin, mut nodes) = (AdminClient::new(channel.clone()), NodesClient::new(channel));
         let (backup, cluster) = tokio::join!(
             tokio::time::timeout(QUERY_TIMEOUT, admin.status(StatusRequest {})),
             tokio::time::timeout(QUERY_TIMEOUT, nodes.list(NodesRequest {}))
         );
-        let to_last_backup =
-            |reply: wk_proto::cluster::v1::StatusReply| LastBackup { moment_ms: reply.backup_ms, bytes: reply.backup_bytes };
+        let to_last_backup = |reply: wk_proto::cluster::v1::StatusReply| LastBackup {
+            moment_ms: reply.backup_ms,
+            bytes: reply.backup_bytes,
+        };
         let (backup, cluster) = (backup.ok().and_then(Result::ok), cluster.ok().and_then(Result::ok));
         Self {
             backup: backup.map(|reply| to_last_backup(reply.into_inner())),
@@ -66,8 +69,9 @@ impl StatusExtras {
     /// Lines to print below the header of the status.
     pub(crate) fn render(&self, paint: Paint, now_ms: u64) -> String {
         let mut lines = String::new();
-        let mut push_line =
-            |text: &str, is_healthy: bool| lines.push_str(&format!("\n  {}", if is_healthy { text.to_owned() } else { paint.warn(text) }));
+        let mut push_line = |text: &str, is_healthy: bool| {
+            lines.push_str(&format!("\n  {}", if is_healthy { text.to_owned() } else { paint.warn(text) }))
+        };
         if let Some(reply) = self.multi_node_cluster() {
             push_line(&reply.outlook, reply.nothing_stored.is_empty() && reply.may_fail > 0);
             reply.troubles.iter().for_each(|problem| push_line(&nodes::format_problem(problem), false));
@@ -94,12 +98,20 @@ mod tests {
     #[test]
     fn shows_lost_node_and_nothing_for_single_node() {
         let lost = Trouble { node: 3, text: "is away".into(), ..Trouble::default() };
-        let reply = NodesReply { outlook: "Messages are stored.".into(), troubles: vec![lost], ..NodesReply::default() };
-        let extras = StatusExtras { backup: Some(LastBackup { moment_ms: 0, bytes: 7 }), cluster: Some(reply), units_warning: None };
+        let reply =
+            NodesReply { outlook: "Messages are stored.".into(), troubles: vec![lost], ..NodesReply::default() };
+        let extras = StatusExtras {
+            backup: Some(LastBackup { moment_ms: 0, bytes: 7 }),
+            cluster: Some(reply),
+            units_warning: None,
+        };
         let text = extras.render(Paint { enabled: false }, 0);
         assert!(text.starts_with("\n  Messages are stored.\n  node 3: is away\n  no backup"), "{text}");
         assert_eq!(extras.to_json()["cluster"]["troubles"][0]["node"], 3);
         let single_node = StatusExtras { cluster: Some(NodesReply::default()), ..StatusExtras::default() };
-        assert_eq!((single_node.render(Paint { enabled: false }, 0), single_node.to_json()), (String::new(), json!({})));
+        assert_eq!(
+            (single_node.render(Paint { enabled: false }, 0), single_node.to_json()),
+            (String::new(), json!({}))
+        );
     }
 }

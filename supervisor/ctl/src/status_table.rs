@@ -21,11 +21,13 @@ pub(crate) struct Layout {
     pub(crate) width: Option<usize>,
 }
 
-/// Columns that are left out on a narrow terminal, in this order. Once `WHY` is left out, reasons are shown below their lines.
+/// Columns that are left out on a narrow terminal, in this order. Once `WHY` is left out, reasons are shown below their
+/// lines.
 const OPTIONAL_COLUMNS: [&str; 7] = ["FDS", "CPU", "MEM", "WHY", "UP", "PID", "RESTARTS"];
 const COLUMNS: [&str; 10] = ["NAME", "STATE", "READY", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
 const WIDE_COLUMNS: [&str; 11] = ["NAME", "STATE", "READY", "PID", "GEN", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
-/// Columns of a live view, which has one line for each instance. `FLAT_OPTIONAL_COLUMNS` is the order in which a narrow terminal drops them.
+/// Columns of a live view, which has one line for each instance. `FLAT_OPTIONAL_COLUMNS` is the order in which a narrow
+/// terminal drops them.
 const FLAT_COLUMNS: [&str; 9] = ["NAME", "STATE", "PID", "UP", "RESTARTS", "CPU", "MEM", "FDS", "WHY"];
 const FLAT_OPTIONAL_COLUMNS: [&str; 7] = ["FDS", "UP", "PID", "WHY", "RESTARTS", "MEM", "CPU"];
 /// Prefix of a reason below its line.
@@ -33,7 +35,8 @@ const REASON_PREFIX: &str = "     ↳ ";
 /// Indentation by which such a reason is recognized.
 const REASON_INDENT: &str = "     ";
 
-/// CPU use by instance, in tenths of a percent. If a value is missing, the mean since the start of the process is shown.
+/// CPU use by instance, in tenths of a percent. If a value is missing, the mean since the start of the process is
+/// shown.
 pub(crate) type CpuRates = BTreeMap<String, u64>;
 
 /// Text above the table: summary, addresses, overrides, operations.
@@ -66,7 +69,10 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
     }
     if !snapshot.config_refused.is_empty() {
         let words: Vec<String> = snapshot.config_refused.split(' ').map(|word| paint.warn(word)).collect();
-        text.push_str(&format!("\n  {}", screen::wrap_parts(&words, " ", "    ", layout.width.map(|w| w.saturating_sub(2)))));
+        text.push_str(&format!(
+            "\n  {}",
+            screen::wrap_parts(&words, " ", "    ", layout.width.map(|w| w.saturating_sub(2)))
+        ));
     }
     for value in &snapshot.left_out {
         text.push_str(&format!("\n  {}", paint.warn(value)));
@@ -75,12 +81,21 @@ pub(crate) fn render_header(snapshot: &pb::Snapshot, layout: Layout) -> String {
         text.push_str(&format!("\n  with the next start of the supervisor: {}", snapshot.waiting_keys.join(", ")));
     }
     for o in &snapshot.overrides {
-        text.push_str(&format!("\n  override: {}={} by command, the configuration says {}", o.daemon, o.slots, o.configured));
+        text.push_str(&format!(
+            "\n  override: {}={} by command, the configuration says {}",
+            o.daemon, o.slots, o.configured
+        ));
     }
     for o in &snapshot.ops {
         let names = if o.names.is_empty() { "everything".to_owned() } else { o.names.join(" ") };
         let blockers = if o.held_up_by.is_empty() { String::new() } else { format!(": {}", o.held_up_by.join(" · ")) };
-        text.push_str(&format!("\n  operation {} {}: {} {names}, {}{blockers}", o.op, o.state, o.kind, format_duration(o.age_ms)));
+        text.push_str(&format!(
+            "\n  operation {} {}: {} {names}, {}{blockers}",
+            o.op,
+            o.state,
+            o.kind,
+            format_duration(o.age_ms)
+        ));
     }
     text
 }
@@ -125,10 +140,13 @@ fn with_reasons_below(lines: Vec<String>, rows: &[Row], width: usize) -> Vec<Str
 }
 
 /// States that are shown in colour: those of an instance that runs, or should run.
-const COLORED_STATES: [&str; 12] =
-    ["ready", "failed", "backoff", "blocked", "stuck", "waiting", "spawning", "starting", "degraded", "suspect", "draining", "stopping"];
+const COLORED_STATES: [&str; 12] = [
+    "ready", "failed", "backoff", "blocked", "stuck", "waiting", "spawning", "starting", "degraded", "suspect",
+    "draining", "stopping",
+];
 
-/// Colours the state in a line. The state is also a word, so no information depends on colour. Reasons below their lines stay plain.
+/// Colours the state in a line. The state is also a word, so no information depends on colour. Reasons below their
+/// lines stay plain.
 fn colorize_state(line: &str, paint: Paint) -> String {
     let is_reason = line.starts_with(REASON_INDENT);
     let state = line.split_whitespace().find(|word| COLORED_STATES.contains(word)).filter(|_| !is_reason);
@@ -145,7 +163,12 @@ fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<Row> {
         rest = next;
         if count == 1 {
             let ready = if first.state() == State::Ready { "1/1" } else { "0/1" };
-            rows.push(instance_row(first, daemon.to_owned(), rates).into_iter().chain([("READY", ready.to_owned())]).collect());
+            rows.push(
+                instance_row(first, daemon.to_owned(), rates)
+                    .into_iter()
+                    .chain([("READY", ready.to_owned())])
+                    .collect(),
+            );
             rows.extend(component_rows(first));
         } else {
             rows.push(pool_row(daemon, group));
@@ -162,13 +185,20 @@ fn tree_rows(snapshot: &pb::Snapshot, rates: &CpuRates) -> Vec<Row> {
 /// Components of an instance.
 fn component_rows(instance: &pb::InstanceStatus) -> Vec<Row> {
     // If a ready daemon gives no reason why a component is not serving, the configuration does not use that component.
-    let state = |component: &pb::Component| match (component.serving, instance.state() == State::Ready && component.why.is_empty()) {
+    let state = |component: &pb::Component| match (
+        component.serving,
+        instance.state() == State::Ready && component.why.is_empty(),
+    ) {
         (true, _) => "serving".to_owned(),
         (false, true) => "not used".to_owned(),
         (false, false) => "not serving".to_owned(),
     };
     let to_row = |component: &pb::Component| {
-        Row::from([("NAME", format!("   · {}", component.name)), ("STATE", state(component)), ("WHY", component.why.clone())])
+        Row::from([
+            ("NAME", format!("   · {}", component.name)),
+            ("STATE", state(component)),
+            ("WHY", component.why.clone()),
+        ])
     };
     instance.components.iter().map(to_row).collect()
 }
@@ -182,12 +212,13 @@ fn pool_row(daemon: &str, group: &[pb::InstanceStatus]) -> Row {
         [first, rest @ ..] if rest.iter().all(|i| i.state == first.state) => state_name(first.state),
         _ => "degraded".to_owned(),
     };
-    let reason_text = match (group.iter().map(reason).reduce(|one, other| if one == other { one } else { String::new() }), ready) {
-        (_, ready) if ready == group.len() => String::new(),
-        // A reason that all of them share is shown once.
-        (Some(shared), 0) if !shared.is_empty() => shared,
-        _ => format!("{} of {} not ready", group.len() - ready, group.len()),
-    };
+    let reason_text =
+        match (group.iter().map(reason).reduce(|one, other| if one == other { one } else { String::new() }), ready) {
+            (_, ready) if ready == group.len() => String::new(),
+            // A reason that all of them share is shown once.
+            (Some(shared), 0) if !shared.is_empty() => shared,
+            _ => format!("{} of {} not ready", group.len() - ready, group.len()),
+        };
     Row::from([
         ("NAME", daemon.to_owned()),
         ("STATE", state),
@@ -214,7 +245,9 @@ pub(crate) fn reason(instance: &pb::InstanceStatus) -> String {
     parts.extend((!instance.why.is_empty()).then(|| instance.why.clone()));
     parts.extend((instance.crash_loop && !instance.why.contains("crash loop")).then(|| "crash loop".to_owned()));
     parts.extend((instance.held && !instance.why.contains("held")).then(|| "held by an operator".to_owned()));
-    parts.extend((!instance.means_why.is_empty()).then(|| format!("works by {}: {}", instance.means, instance.means_why)));
+    parts.extend(
+        (!instance.means_why.is_empty()).then(|| format!("works by {}: {}", instance.means, instance.means_why)),
+    );
     parts.extend(is_gateway_full(instance).then(|| GATEWAY_FULL_MESSAGE.to_owned()));
     if !instance.pending_restart.is_empty() {
         parts.push(format!("pending restart: {} changed", instance.pending_restart.join(" and ")));
@@ -228,13 +261,16 @@ const GATEWAY_FULL_MESSAGE: &str =
 
 /// Whether the clients of a gateway use all the open files that it reserves for them.
 fn is_gateway_full(instance: &pb::InstanceStatus) -> bool {
-    daemon_of(&instance.name) == "gateway" && instance.fds_max > 0 && u64::from(instance.open_fds) >= client_fd_limit(instance.fds_max)
+    daemon_of(&instance.name) == "gateway"
+        && instance.fds_max > 0
+        && u64::from(instance.open_fds) >= client_fd_limit(instance.fds_max)
 }
 
 fn instance_row(instance: &pb::InstanceStatus, name: String, rates: &CpuRates) -> Row {
     let is_running = instance.pid != 0;
     let or_dash = |text: String| if is_running { text } else { "–".to_owned() };
-    let cpu = rates.get(&instance.name).copied().unwrap_or(instance.cpu_ms.saturating_mul(1000) / instance.up_ms.max(1));
+    let cpu =
+        rates.get(&instance.name).copied().unwrap_or(instance.cpu_ms.saturating_mul(1000) / instance.up_ms.max(1));
     let fds = format_usage(instance.open_fds, instance.fds_max);
     Row::from([
         ("NAME", name),
@@ -287,14 +323,19 @@ mod tests {
     #[test]
     fn table_shows_pools_as_trees_and_reasons() {
         let text = render_tree(&snapshot(), layout(None), &CpuRates::new());
-        assert!(text.lines().any(|l| l.starts_with("worker.user ") && l.contains("degraded  1/2") && l.contains("7 (12s ago)")), "{text}");
+        assert!(
+            text.lines()
+                .any(|l| l.starts_with("worker.user ") && l.contains("degraded  1/2") && l.contains("7 (12s ago)")),
+            "{text}"
+        );
         assert!(text.contains(" └ worker.user@1") && text.contains("exit 1; next try in 6.4 s"), "{text}");
         assert!(text.lines().nth(1).is_some_and(|l| l.starts_with("cluster ") && l.contains("1m5s")), "{text}");
         assert!(text.contains("pending restart: binary changed"), "{text}");
         let left_out = vec!["retention.maxAge = \"90\" is ignored".to_owned()];
         let header = render_header(&pb::Snapshot { left_out, ..snapshot() }, layout(None));
         assert!(
-            header.contains("override: worker.user=2 by command, the configuration says 1") && header.contains("is ignored"),
+            header.contains("override: worker.user=2 by command, the configuration says 1")
+                && header.contains("is ignored"),
             "{header}"
         );
     }
@@ -303,7 +344,9 @@ mod tests {
     fn narrow_terminal_drops_columns_but_keeps_reasons() {
         let full = render_tree(&snapshot(), layout(None), &CpuRates::new());
         let widest = full.lines().map(|l| l.chars().count()).max().unwrap();
-        let header_at = |width: usize| render_tree(&snapshot(), layout(Some(width)), &CpuRates::new()).lines().next().unwrap().to_owned();
+        let header_at = |width: usize| {
+            render_tree(&snapshot(), layout(Some(width)), &CpuRates::new()).lines().next().unwrap().to_owned()
+        };
         assert!(header_at(widest).contains("FDS"));
         let mut dropped: Vec<&str> = Vec::new();
         for width in (20..widest).rev() {
@@ -332,22 +375,38 @@ mod tests {
 
     #[test]
     fn narrow_live_view_keeps_cpu_column() {
-        let header_at =
-            |width| render_flat(&snapshot(), layout(Some(width)), &CpuRates::new()).lines().next().unwrap_or_default().to_owned();
-        assert!(header_at(60).contains("CPU") && !header_at(60).contains("FDS") && !header_at(200).contains("READY"), "{}", header_at(60));
+        let header_at = |width| {
+            render_flat(&snapshot(), layout(Some(width)), &CpuRates::new())
+                .lines()
+                .next()
+                .unwrap_or_default()
+                .to_owned()
+        };
+        assert!(
+            header_at(60).contains("CPU") && !header_at(60).contains("FDS") && !header_at(200).contains("READY"),
+            "{}",
+            header_at(60)
+        );
     }
 
     #[test]
     fn components_are_listed_below_their_instance() {
         let mut status = snapshot();
-        status.instances[1].components =
-            ["wk.part", "wk.tls"].map(|name| pb::Component { name: name.into(), serving: name == "wk.part", ..Default::default() }).into();
+        status.instances[1].components = ["wk.part", "wk.tls"]
+            .map(|name| pb::Component { name: name.into(), serving: name == "wk.part", ..Default::default() })
+            .into();
         status.instances[2].components = vec![pb::Component { name: "wk.late".into(), ..Default::default() }];
         let text = render_tree(&status, layout(None), &CpuRates::new());
         let position = |part: &str| text.find(part).unwrap();
         let has_line = |part: &str, state: &str| text.lines().any(|line| line.contains(part) && line.contains(state));
-        assert!(has_line("wk.part", " serving") && has_line("wk.tls", "not used") && has_line("wk.late", "not serving"), "{text}");
-        assert!(position("worker.user@0") < position("· wk.part") && position("· wk.part") < position("worker.user@1"), "{text}");
+        assert!(
+            has_line("wk.part", " serving") && has_line("wk.tls", "not used") && has_line("wk.late", "not serving"),
+            "{text}"
+        );
+        assert!(
+            position("worker.user@0") < position("· wk.part") && position("· wk.part") < position("worker.user@1"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -397,8 +456,12 @@ mod tests {
     fn is_superset(older: &serde_json::Value, newer: &serde_json::Value) -> bool {
         use serde_json::Value::{Array, Object};
         match (older, newer) {
-            (Object(older), Object(newer)) => older.iter().all(|(key, value)| newer.get(key).is_some_and(|n| is_superset(value, n))),
-            (Array(older), Array(newer)) => older.len() == newer.len() && older.iter().zip(newer).all(|(o, n)| is_superset(o, n)),
+            (Object(older), Object(newer)) => {
+                older.iter().all(|(key, value)| newer.get(key).is_some_and(|n| is_superset(value, n)))
+            }
+            (Array(older), Array(newer)) => {
+                older.len() == newer.len() && older.iter().zip(newer).all(|(o, n)| is_superset(o, n))
+            }
             (older, newer) => older == newer,
         }
     }
@@ -414,11 +477,19 @@ mod tests {
         let v1_4 = golden(include_str!("../testdata/status/v1.4.json"));
         let latest = golden(include_str!("../testdata/status/v1.5.json"));
         let mut status = snapshot();
-        status.ops =
-            vec![pb::OpSummary { op: 3, kind: "roll".into(), names: vec!["api".into()], state: "running".into(), ..Default::default() }];
-        status.timing =
-            Some(pb::Timing { rows: vec![pb::TimingRow { name: "cluster@0".into(), ..Default::default() }], ..Default::default() });
-        status.instances[0].components = vec![pb::Component { name: "wk.part".into(), serving: true, ..Default::default() }];
+        status.ops = vec![pb::OpSummary {
+            op: 3,
+            kind: "roll".into(),
+            names: vec!["api".into()],
+            state: "running".into(),
+            ..Default::default()
+        }];
+        status.timing = Some(pb::Timing {
+            rows: vec![pb::TimingRow { name: "cluster@0".into(), ..Default::default() }],
+            ..Default::default()
+        });
+        status.instances[0].components =
+            vec![pb::Component { name: "wk.part".into(), serving: true, ..Default::default() }];
         assert_eq!(json::status_document(&status), latest, "{:#}", json::status_document(&status));
         assert!(
             is_superset(&v1, &v1_1)

@@ -29,13 +29,15 @@ pub(crate) fn needs_start(runtime_dir: Option<&Path>, node: Option<u16>, env: &E
 /// Starts the unit, and waits until its required daemons are ready. Returns the pid of the supervisor.
 pub(crate) async fn start(op_options: &OpOptions) -> Result<Option<u32>, Failure> {
     if !op_options.dry_run {
-        // Clear the start limit, which earlier failures may have used up. If this is refused, the start reports the reason.
+        // Clear the start limit, which earlier failures may have used up. If this is refused, the start reports the
+        // reason.
         drop(systemctl::capture_output("systemctl", &["reset-failed", SUPERVISOR_UNIT]));
     }
     let numeric_property = |property| systemctl::property(SUPERVISOR_UNIT, property).ok()?.parse::<u32>().ok();
     match systemctl::run(&["start", SUPERVISOR_UNIT], op_options, "journalctl -u wukongim -e").await {
         Err(failure)
-            if failure.code == Exit::Incomplete.code() && numeric_property("ExecMainStatus") == Some(Exit::BadConfig.code().into()) =>
+            if failure.code == Exit::Incomplete.code()
+                && numeric_property("ExecMainStatus") == Some(Exit::BadConfig.code().into()) =>
         {
             Err(Failure::new(
                 Exit::BadConfig,
@@ -46,7 +48,8 @@ pub(crate) async fn start(op_options: &OpOptions) -> Result<Option<u32>, Failure
     }
 }
 
-/// Waits until the supervisor of the unit has exited, so that the next `wkctl start` starts the unit instead of calling this process.
+/// Waits until the supervisor of the unit has exited, so that the next `wkctl start` starts the unit instead of calling
+/// this process.
 pub(crate) async fn wait_for_exit(supervisor_pid: u32) {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while unit_sets::is_in_supervisor_unit(supervisor_pid) && Instant::now() < deadline {
@@ -57,7 +60,8 @@ pub(crate) async fn wait_for_exit(supervisor_pid: u32) {
 /// Last line after a stop of all daemons that leaves the supervisor running.
 pub(crate) fn advice_after_stop(supervisor_pid: u32) -> &'static str {
     if unit_sets::is_in_supervisor_unit(supervisor_pid) {
-        "the supervisor still runs, so `systemctl start` does nothing: start the node with `wkctl start` or `systemctl restart wukongim`"
+        "the supervisor still runs, so `systemctl start` does nothing: start the node with `wkctl start` or `systemctl \
+         restart wukongim`"
     } else {
         "the supervisor still runs: start the node with `wkctl start`"
     }

@@ -15,7 +15,12 @@ const EXIT_NOT_PERMITTED: i32 = 4;
 
 /// Runs a program in its own process group, so that only `wkctl` receives Ctrl-C.
 pub(crate) fn capture_output(program: &str, args: &[&str]) -> Result<String, Failure> {
-    let output = Command::new(program).args(args).stdin(Stdio::null()).process_group(0).output().map_err(|e| spawn_failure(program, &e))?;
+    let output = Command::new(program)
+        .args(args)
+        .stdin(Stdio::null())
+        .process_group(0)
+        .output()
+        .map_err(|e| spawn_failure(program, &e))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -27,8 +32,8 @@ pub(crate) fn property(unit: &str, name: &str) -> Result<String, Failure> {
     capture_output("systemctl", &["show", "--value", "--property", name, unit]).map(|value| value.trim().to_owned())
 }
 
-/// Runs systemctl with its output visible to the operator. With `--dry-run`, only prints the command. `logs_command`: command that shows the reason
-/// of a failure.
+/// Runs systemctl with its output visible to the operator. With `--dry-run`, only prints the command. `logs_command`:
+/// command that shows the reason of a failure.
 pub(crate) async fn run(args: &[&str], op_options: &OpOptions, logs_command: &str) -> Result<(), Failure> {
     let command_line = format!("systemctl {}", args.join(" "));
     if op_options.dry_run {
@@ -38,16 +43,27 @@ pub(crate) async fn run(args: &[&str], op_options: &OpOptions, logs_command: &st
     // The job of systemd continues when systemctl is killed.
     let status = command.args(args).stdin(Stdio::null()).kill_on_drop(true).status();
     let timeout = op_options.timeout.unwrap_or(Duration::MAX);
-    let timeout_failure =
-        |_| Failure::new(Exit::TimedOut, format!("{command_line} is not done after {}; it goes on", humantime::format_duration(timeout)));
-    let status = tokio::time::timeout(timeout, status).await.map_err(timeout_failure)?.map_err(|e| spawn_failure("systemctl", &e))?;
+    let timeout_failure = |_| {
+        Failure::new(
+            Exit::TimedOut,
+            format!("{command_line} is not done after {}; it goes on", humantime::format_duration(timeout)),
+        )
+    };
+    let status = tokio::time::timeout(timeout, status)
+        .await
+        .map_err(timeout_failure)?
+        .map_err(|e| spawn_failure("systemctl", &e))?;
     match status.code() {
         Some(0) => Ok(()),
         Some(EXIT_NOT_PERMITTED) => Err(Failure::new(
             Exit::Denied,
-            "systemd refused: not permitted; call wkctl as root, or let polkit allow org.freedesktop.systemd1.manage-units",
+            "systemd refused: not permitted; call wkctl as root, or let polkit allow \
+             org.freedesktop.systemd1.manage-units",
         )),
-        _ => Err(Failure::new(Exit::Incomplete, format!("{command_line} ended with {status}; `{logs_command}` says more"))),
+        _ => Err(Failure::new(
+            Exit::Incomplete,
+            format!("{command_line} ended with {status}; `{logs_command}` says more"),
+        )),
     }
 }
 

@@ -1,5 +1,5 @@
-//! `wkctl` on a node of separate systemd units (`wukongim.target`): status, start, stop, restart, scale and logs through `systemctl` and
-//! `journalctl`. Commands that need the supervisor are refused.
+//! `wkctl` on a node of separate systemd units (`wukongim.target`): status, start, stop, restart, scale and logs
+//! through `systemctl` and `journalctl`. Commands that need the supervisor are refused.
 
 mod journal;
 pub(crate) mod quiesce;
@@ -46,7 +46,11 @@ pub(crate) fn runs_as_units(runtime_dir: Option<&Path>, node: Option<u16>, env: 
 
 /// Socket of the node table, served by the supervisor or by a systemd unit.
 pub(crate) fn node_socket(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<PathBuf, Failure> {
-    let unit_socket = if runs_as_units(runtime_dir, node, env) { quiesce::node_sockets(runtime_dir, env).into_iter().next() } else { None };
+    let unit_socket = if runs_as_units(runtime_dir, node, env) {
+        quiesce::node_sockets(runtime_dir, env).into_iter().next()
+    } else {
+        None
+    };
     unit_socket.map_or_else(|| Ok(discovery::node_dir(runtime_dir, node, env)?.join(NODE_SOCKET)), Ok)
 }
 
@@ -57,14 +61,24 @@ pub(crate) async fn run(command: Command, output: Output, env: &Env) -> Result<E
         Command::Status { alive: true, .. } => Err(needs_supervisor_failure("--alive")),
         Command::Status { names, watch, wide, .. } => {
             let layout = Layout { paint: terminal_paint(env), wide, width: crate::screen::width() };
-            if watch { self::watch_status(&names, layout, output).await } else { show_status(&names, layout, output, env).await }
+            if watch {
+                self::watch_status(&names, layout, output).await
+            } else {
+                show_status(&names, layout, output, env).await
+            }
         }
         Command::Start { names, no_rollback: false, keep_going: false, waiting: op_options } => {
             run_unit_action(("start", "started"), &names, &op_options, output).await
         }
-        Command::Stop { names, cascade: false, force_alone: false, fast: false, now: false, supervisor: false, waiting: op_options } => {
-            run_unit_action(("stop", "stopped"), &names, &op_options, output).await
-        }
+        Command::Stop {
+            names,
+            cascade: false,
+            force_alone: false,
+            fast: false,
+            now: false,
+            supervisor: false,
+            waiting: op_options,
+        } => run_unit_action(("stop", "stopped"), &names, &op_options, output).await,
         Command::Restart { names, cascade: false, fast: false, now: false, waiting: op_options, .. } => {
             run_unit_action(("restart", "restarted"), &names, &op_options, output).await
         }
@@ -72,7 +86,9 @@ pub(crate) async fn run(command: Command, output: Output, env: &Env) -> Result<E
         Command::Logs { names, follow, lines, since, level } => {
             journal::run(&units::select(&names, &all_units()?)?, &LogQuery { names, follow, lines, since, level })
         }
-        Command::Start { .. } | Command::Stop { .. } | Command::Restart { .. } => Err(needs_supervisor_failure("this flag")),
+        Command::Start { .. } | Command::Stop { .. } | Command::Restart { .. } => {
+            Err(needs_supervisor_failure("this flag"))
+        }
         _ => Err(needs_supervisor_failure("this command")),
     }
 }
@@ -84,7 +100,8 @@ fn needs_supervisor_failure(feature: &str) -> Failure {
 
 async fn show_status(names: &[String], layout: Layout, output: Output, env: &Env) -> Result<Exit, Failure> {
     let snapshot = snapshot(names)?;
-    let mut extras = if names.is_empty() { StatusExtras::query(None, None, env).await } else { StatusExtras::default() };
+    let mut extras =
+        if names.is_empty() { StatusExtras::query(None, None, env).await } else { StatusExtras::default() };
     extras.units_warning = unit_sets::boot_warning((snapshot.overall != "down").then_some(UnitSet::Target));
     writeln!(io::stdout(), "{}", render_status(&snapshot, layout, output, &extras))?;
     Ok(status::exit_code(&snapshot, !names.is_empty()))
@@ -145,9 +162,13 @@ fn all_units() -> Result<Vec<String>, Failure> {
     list_units("--all")
 }
 
-/// Units that the target wants or the configuration names, and those that this option of `systemctl list-units` selects.
+/// Units that the target wants or the configuration names, and those that this option of `systemctl list-units`
+/// selects.
 fn list_units(option: &str) -> Result<Vec<String>, Failure> {
-    let text = capture_output("systemctl", &["list-units", option, "--plain", "--no-legend", "--full", "--type=service", "wk-*.service"])?;
+    let text = capture_output(
+        "systemctl",
+        &["list-units", option, "--plain", "--no-legend", "--full", "--type=service", "wk-*.service"],
+    )?;
     Ok(units::known_units(&format!("{text}\n{}", property(TARGET_UNIT, "Wants")?), &configured_slots()))
 }
 
@@ -162,23 +183,32 @@ async fn run_unit_action(
 ) -> Result<Exit, Failure> {
     let mut units = match names {
         // Name all units, because the stop of a target does not wait for the units that stop with it.
-        [] if verb == "stop" => [TARGET_UNIT, "wk-quiesce.service"].map(str::to_owned).into_iter().chain(all_units()?).collect(),
+        [] if verb == "stop" => {
+            [TARGET_UNIT, "wk-quiesce.service"].map(str::to_owned).into_iter().chain(all_units()?).collect()
+        }
         [] => vec![TARGET_UNIT.to_owned()],
         names => units::select(names, &all_units()?)?,
     };
-    let instance_names: Vec<String> = units.iter().filter_map(|unit| names::instance_of_unit(unit)).map(|name| name.to_string()).collect();
-    let result =
-        if names.is_empty() { format!("{past_tense} {TARGET_UNIT}") } else { format!("{past_tense} {}", instance_names.join(", ")) };
+    let instance_names: Vec<String> =
+        units.iter().filter_map(|unit| names::instance_of_unit(unit)).map(|name| name.to_string()).collect();
+    let result = if names.is_empty() {
+        format!("{past_tense} {TARGET_UNIT}")
+    } else {
+        format!("{past_tense} {}", instance_names.join(", "))
+    };
     if names.is_empty() && verb != "stop" {
         reload_stale_units(op_options).await?;
     }
     let mut args = vec![verb];
     if verb == "stop" {
-        // Stop the socket units too. Otherwise the next connection would start a stopped daemon again (systemd.socket(5)). The next start
-        // brings them back. They are also named explicitly, because `systemctl` waits only for named units.
+        // Stop the socket units too. Otherwise the next connection would start a stopped daemon again
+        // (systemd.socket(5)). The next start brings them back. They are also named explicitly, because `systemctl`
+        // waits only for named units.
         args.push("--job-mode=triggering");
-        let sockets =
-            units.iter().filter(|unit| SOCKET_ACTIVATED_UNITS.contains(&unit.as_str())).map(|unit| unit.replace(".service", ".socket"));
+        let sockets = units
+            .iter()
+            .filter(|unit| SOCKET_ACTIVATED_UNITS.contains(&unit.as_str()))
+            .map(|unit| unit.replace(".service", ".socket"));
         units.extend(sockets.collect::<Vec<_>>());
     }
     args.extend(units.iter().map(String::as_str));
@@ -204,7 +234,10 @@ async fn scale(resize: &Resize, op_options: &OpOptions, output: Output) -> Resul
     let slots = slots.ok_or_else(|| Failure::new(Exit::Usage, names::out_of_range_message(Daemon::Worker(pool))))?;
     let configured = configured_slots().into_iter().find(|(p, _)| *p == pool).map_or(1, |(_, slots)| slots);
     if slots < configured {
-        let text = format!("workers.{} is {configured} in {CONFIG_PATH}: lower it there, run `wkctl restart`, and try again", pool.name());
+        let text = format!(
+            "workers.{} is {configured} in {CONFIG_PATH}: lower it there, run `wkctl restart`, and try again",
+            pool.name()
+        );
         return Err(Failure::new(Exit::Usage, text));
     }
     let (to_start, to_stop) = units::plan_scale(pool, slots, &all_units()?);
@@ -249,10 +282,17 @@ mod tests {
     #[test]
     fn each_command_is_supported_or_documented_as_unsupported() {
         let page = include_str!("../../../docs/systemd.md");
-        let missing = page.split("\n\n").find(|paragraph| paragraph.starts_with("**Commands that need the supervisor**")).unwrap();
+        let missing = page
+            .split("\n\n")
+            .find(|paragraph| paragraph.starts_with("**Commands that need the supervisor**"))
+            .unwrap();
         for command in crate::Cli::command().get_subcommands().filter(|command| !command.is_hide_set()) {
             let name = command.get_name();
-            assert_ne!(SUPPORTED_COMMANDS.split(", ").any(|available| available == name), missing.contains(&format!("`{name}`")), "{name}");
+            assert_ne!(
+                SUPPORTED_COMMANDS.split(", ").any(|available| available == name),
+                missing.contains(&format!("`{name}`")),
+                "{name}"
+            );
         }
     }
 }

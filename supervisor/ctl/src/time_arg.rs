@@ -5,8 +5,8 @@ use std::time::Duration;
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
 use wk_rpc::clock::unix_ms;
 
-const FORMAT_ERROR: &str = "expected an age (2h), a date (2026-05-01) or a time (2026-05-01 08:00, 2026-05-01T08:00:00Z); without a zone it is \
-                        that of this machine";
+const FORMAT_ERROR: &str = "expected an age (2h), a date (2026-05-01) or a time (2026-05-01 08:00, \
+    2026-05-01T08:00:00Z); without a zone it is that of this machine";
 
 /// Parses an age, or a time in the past. Returns the time in ms since 1970.
 pub(crate) fn parse_past_time(text: &str) -> Result<u64, String> {
@@ -26,9 +26,10 @@ fn parse_with_clock(text: &str, zone: &impl TimeZone, now_ms: u64) -> Result<u64
     }
     match parse_timestamp(text, zone).and_then(|time_ms| u64::try_from(time_ms).ok()) {
         Some(time_ms) if time_ms <= now_ms => Ok(time_ms),
-        Some(time_ms) => {
-            Err(format!("this lies {} ahead", humantime::format_duration(Duration::from_secs((time_ms - now_ms).div_ceil(1000)))))
-        }
+        Some(time_ms) => Err(format!(
+            "this lies {} ahead",
+            humantime::format_duration(Duration::from_secs((time_ms - now_ms).div_ceil(1000)))
+        )),
         None => Err(FORMAT_ERROR.to_owned()),
     }
 }
@@ -43,13 +44,16 @@ fn parse_timestamp(text: &str, zone: &impl TimeZone) -> Option<i64> {
     }
     let day = || NaiveDate::parse_from_str(&text, "%Y-%m-%d").ok().map(|day| day.and_time(NaiveTime::MIN));
     let local_formats = ["%Y-%m-%d %H:%M:%S%.f", "%Y-%m-%d %H:%M"];
-    let naive = local_formats.into_iter().find_map(|format| NaiveDateTime::parse_from_str(&text, format).ok()).or_else(day)?;
+    let naive =
+        local_formats.into_iter().find_map(|format| NaiveDateTime::parse_from_str(&text, format).ok()).or_else(day)?;
     if without_utc_suffix.is_some() {
         return Some(naive.and_utc().timestamp_millis());
     }
-    // When clocks are changed, a local time can occur twice or not at all. Take the first one, or skip the missing hour.
+    // When clocks are changed, a local time can occur twice or not at all. Take the first one, or skip the missing
+    // hour.
     let local_millis = |naive: NaiveDateTime| Some(zone.from_local_datetime(&naive).earliest()?.timestamp_millis());
-    local_millis(naive).or_else(|| Some(local_millis(naive - TimeDelta::hours(1))? + TimeDelta::hours(1).num_milliseconds()))
+    local_millis(naive)
+        .or_else(|| Some(local_millis(naive - TimeDelta::hours(1))? + TimeDelta::hours(1).num_milliseconds()))
 }
 
 #[cfg(test)]
@@ -98,7 +102,9 @@ mod tests {
             (parse_in_utc8("10M"), parse_in_utc8("1h 5M")),
             (Err(AMBIGUOUS_UNIT_ERROR.to_owned()), Err(AMBIGUOUS_UNIT_ERROR.to_owned()))
         );
-        for text in ["yesterday", "", "90", "1797829860", "2026-13-01", "13:11", "1969-01-01", "05/06/20", "2026-12-21 25:00"] {
+        for text in
+            ["yesterday", "", "90", "1797829860", "2026-13-01", "13:11", "1969-01-01", "05/06/20", "2026-12-21 25:00"]
+        {
             assert_eq!(parse_in_utc8(text), Err(FORMAT_ERROR.to_owned()), "{text}");
         }
     }

@@ -82,7 +82,10 @@ impl TrafficMeter {
 async fn take_sample(client: &mut Client) -> Sample {
     let reply = tokio::time::timeout(METRICS_TIMEOUT, client.metrics(pb::MetricsRequest {})).await;
     // An error is not reported here, because the status call reports it.
-    Sample::parse(&reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().text).unwrap_or_default(), Instant::now())
+    Sample::parse(
+        &reply.ok().and_then(Result::ok).map(|reply| reply.into_inner().text).unwrap_or_default(),
+        Instant::now(),
+    )
 }
 
 #[cfg(test)]
@@ -93,12 +96,15 @@ mod tests {
     fn rates_are_per_second_and_unknown_after_a_restart() {
         let page = |sent: u64, stored: u64| {
             format!(
-                "# TYPE {CLIENTS_METRIC} gauge\n{CLIENTS_METRIC}{{instance=\"gateway@0\"}} 1200\n{CLIENTS_METRIC}_other 9\n\
-                 wk_gateway_send_packets_total{{instance=\"gateway@0\"}} {sent}\nwk_cluster_messages_stored_total {stored}\n"
+                "# TYPE {CLIENTS_METRIC} gauge\n{CLIENTS_METRIC}{{instance=\"gateway@0\"}} 1200\n\
+                 {CLIENTS_METRIC}_other 9\n\
+                 wk_gateway_send_packets_total{{instance=\"gateway@0\"}} {sent}\n\
+                 wk_cluster_messages_stored_total {stored}\n"
             )
         };
         let start = Instant::now();
-        let (before, now) = (Sample::parse(&page(100, 500), start), Sample::parse(&page(5100, 20), start + Duration::from_secs(2)));
+        let (before, now) =
+            (Sample::parse(&page(100, 500), start), Sample::parse(&page(5100, 20), start + Duration::from_secs(2)));
         assert_eq!(now.format_line(&before), "clients 1,200   messages/s: 2,500 from clients, – stored, – delivered");
     }
 }

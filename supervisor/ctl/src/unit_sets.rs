@@ -27,7 +27,8 @@ impl UnitSet {
 
     /// Sets that the next boot starts. `folders`: folders with units.
     pub fn enabled(folders: &[&Path]) -> Vec<Self> {
-        let entries = folders.iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten().map(|entry| entry.path());
+        let entries =
+            folders.iter().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten().map(|entry| entry.path());
         let wants_dirs: Vec<_> = entries.filter(|path| path.extension().is_some_and(|kind| kind == "wants")).collect();
         let is_wanted = |unit: &str| wants_dirs.iter().any(|dir| dir.join(unit).is_symlink());
         [(Self::Service, SUPERVISOR_UNIT), (Self::Target, TARGET_UNIT)]
@@ -40,8 +41,9 @@ impl UnitSet {
 
 /// Warning and advice if both sets are enabled, or if a boot would replace the running set by the other one.
 pub fn boot_conflict(enabled: &[UnitSet], running: Option<UnitSet>) -> Option<(String, String)> {
-    let disable_other =
-        |set: UnitSet| format!("systemctl disable {}", if set == UnitSet::Service { UnitSet::Target } else { UnitSet::Service }.name());
+    let disable_other = |set: UnitSet| {
+        format!("systemctl disable {}", if set == UnitSet::Service { UnitSet::Target } else { UnitSet::Service }.name())
+    };
     match (enabled, running) {
         ([_, _], _) => {
             let text = format!("{SUPERVISOR_UNIT} and {TARGET_UNIT} are both enabled, so a boot may start either");
@@ -57,12 +59,14 @@ pub fn boot_conflict(enabled: &[UnitSet], running: Option<UnitSet>) -> Option<(S
 
 /// Line for the status of a node that this set runs.
 pub(crate) fn boot_warning(running: Option<UnitSet>) -> Option<String> {
-    boot_conflict(&UnitSet::enabled(&UNIT_DIRS.map(Path::new)), running).map(|(text, advice)| format!("{text}; run `{advice}`"))
+    boot_conflict(&UnitSet::enabled(&UNIT_DIRS.map(Path::new)), running)
+        .map(|(text, advice)| format!("{text}; run `{advice}`"))
 }
 
 /// Whether this process belongs to `wukongim.service`.
 pub(crate) fn is_in_supervisor_unit(pid: u32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|cgroups| cgroups.split(['/', '\n']).any(|name| name == SUPERVISOR_UNIT))
+    fs::read_to_string(format!("/proc/{pid}/cgroup"))
+        .is_ok_and(|cgroups| cgroups.split(['/', '\n']).any(|name| name == SUPERVISOR_UNIT))
 }
 
 /// State of both sets.
@@ -80,8 +84,10 @@ impl UnitSetStates {
         if !Path::new(SYSTEMD_BOOTED_PATH).exists() {
             return Self::default();
         }
-        let show_output =
-            capture_output("systemctl", &["show", "--property=Id,ActiveState,UnitFileState", SUPERVISOR_UNIT, TARGET_UNIT, "wk-*.service"]);
+        let show_output = capture_output(
+            "systemctl",
+            &["show", "--property=Id,ActiveState,UnitFileState", SUPERVISOR_UNIT, TARGET_UNIT, "wk-*.service"],
+        );
         Self { show_output: show_output.unwrap_or_default(), target_ran_last: installation::last_ran_as_units() }
     }
 
@@ -97,7 +103,8 @@ impl UnitSetStates {
         }
     }
 
-    /// Set that commands are for: the one that runs. Otherwise the target if it ran last or is enabled, and otherwise the service.
+    /// Set that commands are for: the one that runs. Otherwise the target if it ran last or is enabled, and otherwise
+    /// the service.
     pub(crate) fn in_use(&self) -> UnitSet {
         let ran_last = self.target_ran_last || self.any_has_property(is_daemon_unit, "ActiveState", &["failed"]);
         let is_target = ran_last || self.any_has_property(|unit| unit == TARGET_UNIT, "UnitFileState", &["enabled"]);
@@ -108,7 +115,8 @@ impl UnitSetStates {
     fn any_has_property(&self, unit_filter: fn(&str) -> bool, property: &str, values: &[&str]) -> bool {
         self.show_output.split("\n\n").any(|block| {
             let unit: BTreeMap<&str, &str> = block.lines().filter_map(|line| line.split_once('=')).collect();
-            unit.get("Id").is_some_and(|id| unit_filter(id)) && unit.get(property).is_some_and(|value| values.contains(value))
+            unit.get("Id").is_some_and(|id| unit_filter(id))
+                && unit.get(property).is_some_and(|value| values.contains(value))
         })
     }
 }
@@ -122,17 +130,34 @@ mod tests {
     use super::*;
 
     fn states([service, target, cluster]: [&str; 3], enabled: &str, target_ran_last: bool) -> UnitSetStates {
-        let units = [(SUPERVISOR_UNIT, service, "disabled"), (TARGET_UNIT, target, enabled), ("wk-cluster.service", cluster, "static")];
-        let show_output = units.map(|(id, active, file)| format!("Id={id}\nActiveState={active}\nUnitFileState={file}\n")).join("\n");
+        let units = [
+            (SUPERVISOR_UNIT, service, "disabled"),
+            (TARGET_UNIT, target, enabled),
+            ("wk-cluster.service", cluster, "static"),
+        ];
+        let show_output =
+            units.map(|(id, active, file)| format!("Id={id}\nActiveState={active}\nUnitFileState={file}\n")).join("\n");
         UnitSetStates { show_output, target_ran_last }
     }
 
     #[test]
     fn in_use_prefers_running_then_last_run_set() {
         for state in ["active", "activating", "deactivating"] {
-            assert_eq!(states(["inactive", state, "inactive"], "disabled", false).running(), Some(UnitSet::Target), "{state}");
-            assert_eq!(states(["inactive", "inactive", state], "disabled", false).running(), Some(UnitSet::Target), "one daemon: {state}");
-            assert_eq!(states([state, "inactive", "failed"], "enabled", true).in_use(), UnitSet::Service, "the supervisor: {state}");
+            assert_eq!(
+                states(["inactive", state, "inactive"], "disabled", false).running(),
+                Some(UnitSet::Target),
+                "{state}"
+            );
+            assert_eq!(
+                states(["inactive", "inactive", state], "disabled", false).running(),
+                Some(UnitSet::Target),
+                "one daemon: {state}"
+            );
+            assert_eq!(
+                states([state, "inactive", "failed"], "enabled", true).in_use(),
+                UnitSet::Service,
+                "the supervisor: {state}"
+            );
         }
         for stopped in [
             states(["inactive", "inactive", "failed"], "disabled", false),
@@ -141,18 +166,30 @@ mod tests {
         ] {
             assert_eq!((stopped.running(), stopped.in_use()), (None, UnitSet::Target), "{stopped:?}");
         }
-        assert_eq!([states(["inactive"; 3], "disabled", false).in_use(), UnitSetStates::default().in_use()], [UnitSet::Service; 2]);
+        assert_eq!(
+            [states(["inactive"; 3], "disabled", false).in_use(), UnitSetStates::default().in_use()],
+            [UnitSet::Service; 2]
+        );
     }
 
     #[test]
     fn boot_conflict_advice_keeps_running_set() {
-        let advice = |enabled: &[UnitSet], running| boot_conflict(enabled, running).map(|(_, command)| command).unwrap_or_default();
+        let advice = |enabled: &[UnitSet], running| {
+            boot_conflict(enabled, running).map(|(_, command)| command).unwrap_or_default()
+        };
         let both = [UnitSet::Service, UnitSet::Target];
         assert_eq!(advice(&both, None), "systemctl disable wukongim.target");
         assert_eq!(advice(&both, Some(UnitSet::Target)), "systemctl disable wukongim");
-        assert_eq!(advice(&[UnitSet::Target], Some(UnitSet::Service)), "systemctl disable wukongim.target && systemctl enable wukongim");
         assert_eq!(
-            [advice(&[UnitSet::Target], Some(UnitSet::Target)), advice(&[UnitSet::Target], None), advice(&[], Some(UnitSet::Target))],
+            advice(&[UnitSet::Target], Some(UnitSet::Service)),
+            "systemctl disable wukongim.target && systemctl enable wukongim"
+        );
+        assert_eq!(
+            [
+                advice(&[UnitSet::Target], Some(UnitSet::Target)),
+                advice(&[UnitSet::Target], None),
+                advice(&[], Some(UnitSet::Target))
+            ],
             [""; 3]
         );
     }

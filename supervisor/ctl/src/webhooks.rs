@@ -1,5 +1,5 @@
-//! `wkctl webhooks` and `wkctl webhook`: shows endpoints, waiting messages and *dead letters* (events whose delivery was given up). The
-//! data comes from the api.
+//! `wkctl webhooks` and `wkctl webhook`: shows endpoints, waiting messages and *dead letters* (events whose delivery
+//! was given up). The data comes from the api.
 
 mod display;
 
@@ -36,16 +36,27 @@ pub(crate) async fn connect(runtime_dir: Option<&Path>, node: Option<u16>, env: 
 }
 
 /// Connects to the plugin host. It has the same service for plugins that receive stored messages.
-pub(crate) async fn connect_plugin_host(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Result<ApiClient, Failure> {
+pub(crate) async fn connect_plugin_host(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    env: &Env,
+) -> Result<ApiClient, Failure> {
     let channel = daemon_client::dial(Daemon::PluginHost, runtime_dir, node, env).await?;
     Ok(WebhooksClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
 /// Names and states, for completion. Empty if the api does not answer.
-pub(crate) async fn completion_names(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env) -> Vec<(String, String)> {
+pub(crate) async fn completion_names(
+    runtime_dir: Option<&Path>,
+    node: Option<u16>,
+    env: &Env,
+) -> Vec<(String, String)> {
     let Ok(mut api) = connect(runtime_dir, node, env).await else { return Vec::new() };
     let endpoints = api.list(pb::ListRequest {}).await.map(|reply| reply.into_inner().endpoints).unwrap_or_default();
-    endpoints.into_iter().map(|endpoint| (endpoint.name.clone(), display::state_with_duration(&endpoint, now_ms()))).collect()
+    endpoints
+        .into_iter()
+        .map(|endpoint| (endpoint.name.clone(), display::state_with_duration(&endpoint, now_ms())))
+        .collect()
 }
 
 /// `wkctl webhooks`.
@@ -65,7 +76,9 @@ pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Ou
         }
         WebhookCommand::Dead { webhook, forget: false } => print_dead_letters(api, webhook, output).await,
         WebhookCommand::Dead { webhook, forget: true } => {
-            let deleted = await_response(api.forget_dead(pb::ForgetDeadRequest { name: webhook.clone(), upto: None })).await?.letters;
+            let deleted = await_response(api.forget_dead(pb::ForgetDeadRequest { name: webhook.clone(), upto: None }))
+                .await?
+                .letters;
             print_result(
                 output,
                 &serde_json::json!({ "forgotten": deleted }),
@@ -92,7 +105,8 @@ pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Ou
 async fn print_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -> Result<Exit, Failure> {
     let (mut after, mut rows) = (None, Vec::new());
     loop {
-        let request = cluster::DeadRequest { endpoint: webhook.to_owned(), after: after.take(), limit: DEAD_LETTER_PAGE_SIZE };
+        let request =
+            cluster::DeadRequest { endpoint: webhook.to_owned(), after: after.take(), limit: DEAD_LETTER_PAGE_SIZE };
         let page = await_response(api.dead(request)).await?;
         after = page.letters.last().and_then(|dead_letter| dead_letter.key.clone());
         for dead_letter in &page.letters {
@@ -131,8 +145,8 @@ async fn retry_dead_letters(mut api: ApiClient, webhook: &str, output: Output) -
             break;
         }
     }
-    let value =
-        serde_json::json!({ "taken": total.taken, "refused": total.refused, "gone": total.gone, "down": total.down, "error": total.error });
+    let value = serde_json::json!({ "taken": total.taken, "refused": total.refused, "gone": total.gone,
+        "down": total.down, "error": total.error });
     print_result(output, &value, &display::format_retry_result(webhook, &total), total.refused == 0 && !total.down)
 }
 
@@ -156,7 +170,10 @@ fn print_result(output: Output, value: &serde_json::Value, text: &str, succeeded
 pub(crate) async fn await_response<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
     match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
         Ok(answer) => answer.map(Response::into_inner).map_err(|status| status_failure(&status)),
-        Err(_) => Err(Failure::new(Exit::Unreachable, format!("the api does not answer within {} s", RESPONSE_TIMEOUT.as_secs()))),
+        Err(_) => Err(Failure::new(
+            Exit::Unreachable,
+            format!("the api does not answer within {} s", RESPONSE_TIMEOUT.as_secs()),
+        )),
     }
 }
 

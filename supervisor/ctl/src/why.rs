@@ -1,4 +1,5 @@
-//! `wkctl why`: explains the state of one instance. Without a name, it chooses one that keeps the node from being ready.
+//! `wkctl why`: explains the state of one instance. Without a name, it chooses one that keeps the node from being
+//! ready.
 
 use std::fmt::Write as _;
 
@@ -14,12 +15,22 @@ use crate::humanize::format_duration;
 use crate::json;
 use crate::paint::Paint;
 
-pub(crate) async fn run(mut client: Client, name: Option<String>, output: Output, paint: Paint) -> Result<Exit, Failure> {
+pub(crate) async fn run(
+    mut client: Client,
+    name: Option<String>,
+    output: Output,
+    paint: Paint,
+) -> Result<Exit, Failure> {
     let name = match name {
         Some(name) => name,
         None => match find_culprit(client.status(pb::StatusRequest::default()).await?.into_inner()) {
             Some(name) => name,
-            None => return json::print_success(output, "all processes are ready; `wkctl status` shows more about the node"),
+            None => {
+                return json::print_success(
+                    output,
+                    "all processes are ready; `wkctl status` shows more about the node",
+                );
+            }
         },
     };
     let reply = client.why(pb::WhyRequest { name }).await?.into_inner();
@@ -27,12 +38,15 @@ pub(crate) async fn run(mut client: Client, name: Option<String>, output: Output
         return Err(Failure::with_code(reply.code, reply.message));
     }
     let value = json::merge(&reply, json!({ "instance": reply.instance.as_ref().map(json::instance_json) }));
-    json::print(output, &value, reply.chain.iter().map(|l| l.name.as_str()).collect(), || render_explanation(&reply, paint))
+    json::print(output, &value, reply.chain.iter().map(|l| l.name.as_str()).collect(), || {
+        render_explanation(&reply, paint)
+    })
 }
 
 /// Finds an instance that should run but is not ready. Prefers one that is not just waiting for another.
 fn find_culprit(snapshot: pb::Snapshot) -> Option<String> {
-    let not_ready = snapshot.instances.into_iter().filter(|instance| instance.wanted && instance.state() != State::Ready);
+    let not_ready =
+        snapshot.instances.into_iter().filter(|instance| instance.wanted && instance.state() != State::Ready);
     not_ready.min_by_key(|instance| instance.state() == State::Waiting).map(|instance| instance.name)
 }
 
@@ -49,7 +63,11 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
             _ => link.why.clone(),
         };
         let sep = if reason.is_empty() { "" } else { ": " };
-        push_line(format!("{arrow}{} {}{sep}{reason}", paint.bold(&link.name), paint.for_state(&link.state, &link.state)));
+        push_line(format!(
+            "{arrow}{} {}{sep}{reason}",
+            paint.bold(&link.name),
+            paint.for_state(&link.state, &link.state)
+        ));
     }
     push_line(String::new());
     if instance.pid != 0 {
@@ -99,7 +117,11 @@ fn format_delay(ms: u64) -> String {
     if (1..100).contains(&ms) {
         return format!("{ms} ms");
     }
-    if ms < 60_000 && !ms.is_multiple_of(1000) { format!("{}.{} s", ms / 1000, ms % 1000 / 100) } else { format!("{} s", ms / 1000) }
+    if ms < 60_000 && !ms.is_multiple_of(1000) {
+        format!("{}.{} s", ms / 1000, ms % 1000 / 100)
+    } else {
+        format!("{} s", ms / 1000)
+    }
 }
 
 #[cfg(test)]
@@ -114,18 +136,27 @@ mod tests {
             wanted,
             ..pb::InstanceStatus::default()
         };
-        let culprit_of =
-            |instances: &[pb::InstanceStatus]| find_culprit(pb::Snapshot { instances: instances.to_vec(), ..pb::Snapshot::default() });
+        let culprit_of = |instances: &[pb::InstanceStatus]| {
+            find_culprit(pb::Snapshot { instances: instances.to_vec(), ..pb::Snapshot::default() })
+        };
         let (ready, waiting) = (instance("cluster@0", State::Ready, true), instance("api@0", State::Waiting, true));
-        let (stopped, crashed) = (instance("plugin-host@0", State::Down, false), instance("gateway@0", State::Backoff, true));
-        assert_eq!(culprit_of(&[ready.clone(), waiting.clone(), stopped.clone(), crashed]).as_deref(), Some("gateway@0"));
+        let (stopped, crashed) =
+            (instance("plugin-host@0", State::Down, false), instance("gateway@0", State::Backoff, true));
+        assert_eq!(
+            culprit_of(&[ready.clone(), waiting.clone(), stopped.clone(), crashed]).as_deref(),
+            Some("gateway@0")
+        );
         assert_eq!(culprit_of(&[ready.clone(), waiting]).as_deref(), Some("api@0"));
         assert_eq!(culprit_of(&[ready, stopped]), None);
     }
 
     #[test]
     fn shows_chain_last_exit_backoff_and_log() {
-        let link = |name: &str, state: &str, reason: &str| pb::WhyLink { name: name.into(), state: state.into(), why: reason.into() };
+        let link = |name: &str, state: &str, reason: &str| pb::WhyLink {
+            name: name.into(),
+            state: state.into(),
+            why: reason.into(),
+        };
         let reply = pb::WhyReply {
             instance: Some(pb::InstanceStatus {
                 name: "api@0".into(),
@@ -133,7 +164,10 @@ mod tests {
                 generation: 3,
                 ..Default::default()
             }),
-            chain: vec![link("api@0", "waiting", "waits for gateway@0"), link("gateway@0", "backoff", "exit 1; next try in 3.0 s")],
+            chain: vec![
+                link("api@0", "waiting", "waits for gateway@0"),
+                link("gateway@0", "backoff", "exit 1; next try in 3.0 s"),
+            ],
             last_exit: Some(pb::LastExit {
                 generation: 2,
                 code: Some(1),

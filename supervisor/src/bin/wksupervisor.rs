@@ -29,7 +29,8 @@ const EXIT_CODES: &str = "Exit codes:
 
 /// Runs a WuKongIM node: starts, watches, restarts and stops its daemons.
 #[derive(Debug, Parser)]
-#[command(name = "wksupervisor", version, about = "Runs a WuKongIM node", max_term_width = 100, after_help = EXIT_CODES)]
+#[command(name = "wksupervisor", version, about = "Runs a WuKongIM node", max_term_width = 100,
+    after_help = EXIT_CODES)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -41,8 +42,8 @@ enum Command {
     Run(Options),
     /// Lists all problems that would keep the node from running, each with a fix; starts and creates nothing
     ///
-    /// If the installed systemd unit uses this configuration, the check uses the user, limits, sandbox and cgroup delegation of that unit.
-    /// The output begins with the dependencies between the daemons.
+    /// If the installed systemd unit uses this configuration, the check uses the user, limits, sandbox and cgroup
+    /// delegation of that unit. The output begins with the dependencies between the daemons.
     Check {
         #[command(flatten)]
         source: ConfigSource,
@@ -87,13 +88,15 @@ enum Command {
         #[arg(required = true)]
         dirs: Vec<PathBuf>,
     },
-    /// Checks that this binary can use the configuration, and the supervisor state on standard input; exit code 0 if it can
+    /// Checks that this binary can use the configuration, and the supervisor state on standard input; exit code 0 if it
+    /// can
     #[command(hide = true)]
     ReexecTrial {
         #[command(flatten)]
         source: ConfigSource,
     },
-    /// Stops the daemons that a supervisor left running. As ExecStopPost= of a systemd unit, it leaves them if the unit will restart
+    /// Stops the daemons that a supervisor left running. As ExecStopPost= of a systemd unit, it leaves them if the unit
+    /// will restart
     Reap {
         #[command(flatten)]
         source: ConfigSource,
@@ -128,8 +131,9 @@ fn main() -> ExitCode {
         Command::Check { source, strict } => {
             let (findings, config) = check::run(&ConfigSource { strict, ..source }, &env, &UNIT_DIRS.map(Path::new));
             let (text, code) = check::render_report(&findings);
-            let tree =
-                config.map(|config| graph::draw(&service::graph_for_config(&config), GraphFormat::Tree, false, Paint { enabled: false }));
+            let tree = config.map(|config| {
+                graph::draw(&service::graph_for_config(&config), GraphFormat::Tree, false, Paint { enabled: false })
+            });
             print_line(&format!("{}{}", tree.map_or_else(String::new, |tree| format!("{tree}\n\n")), text.trim_end()));
             Ok(code)
         }
@@ -143,7 +147,9 @@ fn main() -> ExitCode {
             clap_complete::generate(shell, &mut Cli::command(), "wksupervisor", &mut io::stdout());
             Ok(Exit::Success)
         }
-        Command::Generator { dirs } => return generator_exit_code(generate::run(dirs.first().map_or(Path::new(""), PathBuf::as_path))),
+        Command::Generator { dirs } => {
+            return generator_exit_code(generate::run(dirs.first().map_or(Path::new(""), PathBuf::as_path)));
+        }
         Command::ReexecTrial { source } => service::reexec_trial(&source, &env),
         Command::Reap { source } => reap::run(&source, &env).map(|reaped| report_reaped(&reaped)),
     };
@@ -157,8 +163,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// Exit code of the generator. systemd goes on without the units of a generator that failed; the reason is in the kernel's log or the
-/// journal.
+/// Exit code of the generator. systemd goes on without the units of a generator that failed; the reason is in the
+/// kernel's log or the journal.
 fn generator_exit_code(result: Result<(), GenerateError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -172,7 +178,8 @@ fn generator_exit_code(result: Result<(), GenerateError>) -> ExitCode {
 /// Reports the result of `reap`. All leftover processes have ended.
 fn report_reaped(ReapResult { terminated, cgroup_error }: &ReapResult) -> Exit {
     if let Some(err) = cgroup_error {
-        writeln!(io::stderr(), "wksupervisor: controllers of the delegated group not taken back: {err}").unwrap_or_default();
+        writeln!(io::stderr(), "wksupervisor: controllers of the delegated group not taken back: {err}")
+            .unwrap_or_default();
     }
     if !terminated.is_empty() {
         writeln!(io::stdout(), "ended what the supervisor left: {}", terminated.join(", ")).unwrap_or_default();

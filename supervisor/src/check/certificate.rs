@@ -18,7 +18,8 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
         // A key without a certificate is already reported as an invalid configuration.
         return Vec::new();
     }
-    let unreadable: Vec<Finding> = [&certificate, &key].into_iter().filter_map(|file| check_readable(file, run_as)).collect();
+    let unreadable: Vec<Finding> =
+        [&certificate, &key].into_iter().filter_map(|file| check_readable(file, run_as)).collect();
     if !unreadable.is_empty() {
         return unreadable;
     }
@@ -40,7 +41,11 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
 fn check_readable(file: &Path, run_as: &RunAs) -> Option<Finding> {
     let (name, display_path) = (&run_as.account.name, file.display());
     if run_as.is_hidden(file) {
-        return Some(error(SUBJECT, format!("{display_path} is hidden by ProtectHome= of the unit"), "put it into /etc/wukongim"));
+        return Some(error(
+            SUBJECT,
+            format!("{display_path} is hidden by ProtectHome= of the unit"),
+            "put it into /etc/wukongim",
+        ));
     }
     let is_unreadable = file.exists() && !run_as.account.can_access(file, Permission::Read);
     let advice = "copy it for that user after each renewal (docs/tls.md)";
@@ -52,14 +57,21 @@ fn check_key_mode(key: &Path) -> Option<Finding> {
     let mode = fs::metadata(key).ok()?.permissions().mode();
     let display_path = key.display();
     (mode & 0o004 != 0).then(|| {
-        warning(SUBJECT, format!("everybody on this machine can read the key in {display_path}"), format!("chmod o-r {display_path}"))
+        warning(
+            SUBJECT,
+            format!("everybody on this machine can read the key in {display_path}"),
+            format!("chmod o-r {display_path}"),
+        )
     })
 }
 
 /// Checks that the certificate contains the names that `/route` gives to clients, because clients compare them.
 fn check_host_names(config: &wk_config::Config, cert_pair: &CertPair) -> Vec<Finding> {
     let external = &config.external;
-    let advertised = [("external.wssAddr", config.wss_addr, &external.wss_addr), ("external.tlsAddr", config.tls_addr, &external.tls_addr)];
+    let advertised = [
+        ("external.wssAddr", config.wss_addr, &external.wss_addr),
+        ("external.tlsAddr", config.tls_addr, &external.tls_addr),
+    ];
     let check_address = |(key, listener, advertised): (&str, Option<wk_config::ListenAddr>, &String)| {
         let listener = listener?.0.ip();
         let host = match (host_of(advertised), external.ip.as_str()) {
@@ -70,7 +82,11 @@ fn check_host_names(config: &wk_config::Config, cert_pair: &CertPair) -> Vec<Fin
         };
         let advice = format!("set {key} to a name in the certificate");
         match host {
-            None => Some(warning(SUBJECT, "/route tells clients an address of this machine, certificates are made for names", advice)),
+            None => Some(warning(
+                SUBJECT,
+                "/route tells clients an address of this machine, certificates are made for names",
+                advice,
+            )),
             Some(host) if !cert_pair.matches_host(&host) => {
                 Some(warning(SUBJECT, format!("/route tells clients {host}, which the certificate is not for"), advice))
             }
@@ -105,11 +121,16 @@ mod tests {
         fs::write(dir.path().join("chain.pem"), chain).unwrap();
         fs::write(dir.path().join("key.pem"), key).unwrap();
         fs::set_permissions(dir.path().join("key.pem"), fs::Permissions::from_mode(0o600)).unwrap();
-        let text = format!("rootDir: {root}\nwssAddr: 127.0.0.1:0\ntls: {{certFile: {root}/chain.pem, keyFile: {root}/key.pem}}\n{extra}");
+        let text = format!(
+            "rootDir: {root}\nwssAddr: 127.0.0.1:0\ntls: {{certFile: {root}/chain.pem, keyFile: {root}/key.pem}}\n\
+             {extra}"
+        );
         fs::write(dir.path().join("wukongim.yaml"), text).unwrap();
         let config_source = ConfigSource { file: Some(dir.path().join("wukongim.yaml")), ..ConfigSource::default() };
         let (run_as, _) = RunAs::resolve(&config_source, None);
-        let config = Config::load_as_user(&config_source, &wk_config::Env::default(), run_as.account.uid, |_| true, &[]).unwrap();
+        let config =
+            Config::load_as_user(&config_source, &wk_config::Env::default(), run_as.account.uid, |_| true, &[])
+                .unwrap();
         check(&config, &run_as)
     }
 
@@ -120,26 +141,38 @@ mod tests {
         let levels = |findings: &[Finding]| findings.iter().map(|f| f.level).collect::<Vec<_>>();
         assert_eq!(levels(&run_check(&chain, &key, "")), [Level::Ok]);
         let wrong_name = run_check(&chain, &key, "external: {wssAddr: \"wss://im.example.com:443/ws\"}\n");
-        assert!(wrong_name[1].level == Level::Warning && wrong_name[1].text.contains("im.example.com,"), "{wrong_name:?}");
+        assert!(
+            wrong_name[1].level == Level::Warning && wrong_name[1].text.contains("im.example.com,"),
+            "{wrong_name:?}"
+        );
         let day_s = 24 * 3600;
         let now_s = wk_rpc::clock::unix_s();
-        for (days, level, word) in
-            [([-80_i64, 10], Level::Warning, "ends on"), ([-90, -1], Level::Error, "has ended on"), ([1, 90], Level::Error, "begins on")]
-        {
+        for (days, level, word) in [
+            ([-80_i64, 10], Level::Warning, "ends on"),
+            ([-90, -1], Level::Error, "has ended on"),
+            ([1, 90], Level::Error, "begins on"),
+        ] {
             let [from, until] = days.map(|days| now_s.saturating_add_signed(days * day_s));
             let findings = run_check(&cert_authority.sign(&key, from, until).unwrap(), &key, "");
             assert!(findings[0].level == level && findings[0].text.contains(word), "{findings:?}");
         }
         let (other, _) = cert_authority.issue().unwrap();
         let findings = run_check(&other, &key, "");
-        assert!(levels(&findings) == [Level::Error] && findings[0].text.contains("key.pem does not match"), "{findings:?}");
+        assert!(
+            levels(&findings) == [Level::Error] && findings[0].text.contains("key.pem does not match"),
+            "{findings:?}"
+        );
     }
 
     #[test]
     fn extracts_host_from_address() {
-        for (address, expected) in
-            [("wss://im.example.com:5210/x", "im.example.com"), ("im:1", "im"), ("wss://[::1]:5", "[::1]"), ("im", "im"), ("", "")]
-        {
+        for (address, expected) in [
+            ("wss://im.example.com:5210/x", "im.example.com"),
+            ("im:1", "im"),
+            ("wss://[::1]:5", "[::1]"),
+            ("im", "im"),
+            ("", ""),
+        ] {
             assert_eq!(host_of(address), expected);
         }
     }

@@ -9,14 +9,20 @@ use super::run_as::{Permission, RunAs};
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::error_chain::format_chain;
 
-/// Returns the findings, the configuration, and whether a node would run with it. An invalid configuration is read again without the
-/// invalid keys. If the file is missing or is not YAML, no configuration is returned.
-pub(super) fn load_and_check(config_source: &ConfigSource, env: &Env, run_as: &RunAs) -> (Vec<Finding>, Option<(Config, bool)>) {
+/// Returns the findings, the configuration, and whether a node would run with it. An invalid configuration is read
+/// again without the invalid keys. If the file is missing or is not YAML, no configuration is returned.
+pub(super) fn load_and_check(
+    config_source: &ConfigSource,
+    env: &Env,
+    run_as: &RunAs,
+) -> (Vec<Finding>, Option<(Config, bool)>) {
     let systemd_dirs = run_as.systemd_dirs();
     let is_usable = |base: &Path| {
-        systemd_dirs.iter().any(|dir| base.starts_with(dir)) || run_as.account.can_access(existing_ancestor(base), Permission::CreateFiles)
+        systemd_dirs.iter().any(|dir| base.starts_with(dir))
+            || run_as.account.can_access(existing_ancestor(base), Permission::CreateFiles)
     };
-    let load = |skipped_keys: &[String]| Config::load_as_user(config_source, env, run_as.account.uid, is_usable, skipped_keys);
+    let load =
+        |skipped_keys: &[String]| Config::load_as_user(config_source, env, run_as.account.uid, is_usable, skipped_keys);
     let first_error = match load(&[]) {
         Ok(mut config) => {
             let ignored = std::mem::take(&mut config.ignored_problems);
@@ -35,7 +41,8 @@ pub(super) fn load_and_check(config_source: &ConfigSource, env: &Env, run_as: &R
         match load(&skipped_keys) {
             Ok(config) => break config,
             Err(err) => {
-                let new_keys: Vec<String> = invalid_keys(&err).into_iter().filter(|key| !skipped_keys.contains(key)).collect();
+                let new_keys: Vec<String> =
+                    invalid_keys(&err).into_iter().filter(|key| !skipped_keys.contains(key)).collect();
                 if new_keys.is_empty() {
                     findings.push(warning(
                         "configuration",
@@ -44,7 +51,8 @@ pub(super) fn load_and_check(config_source: &ConfigSource, env: &Env, run_as: &R
                     ));
                     return (findings, None);
                 }
-                // Report only missing groups, because they are checked last. Any other new problem is a result of leaving out keys.
+                // Report only missing groups, because they are checked last. Any other new problem is a result of
+                // leaving out keys.
                 if matches!(err, LoadError::UnknownGroup { .. }) {
                     findings.extend(error_findings(&err));
                 }
@@ -69,9 +77,11 @@ fn without_ports_of(mut config: Config, skipped_keys: &[String]) -> Config {
 /// Creates one finding for each problem in the file.
 fn error_findings(err: &LoadError) -> Vec<Finding> {
     match err {
-        LoadError::Config(config_error) => {
-            config_error.problems.iter().map(|p| error("configuration", p.to_string(), "correct it there, then check again")).collect()
-        }
+        LoadError::Config(config_error) => config_error
+            .problems
+            .iter()
+            .map(|p| error("configuration", p.to_string(), "correct it there, then check again"))
+            .collect(),
         LoadError::UnknownGroup { key, .. } => {
             vec![error("configuration", err.to_string(), format!("create the group with groupadd, or correct {key}"))]
         }
@@ -82,7 +92,9 @@ fn error_findings(err: &LoadError) -> Vec<Finding> {
 /// Keys that caused a problem.
 fn invalid_keys(err: &LoadError) -> Vec<String> {
     match err {
-        LoadError::Config(config_error) => config_error.problems.iter().map(|p| p.key.clone()).filter(|key| !key.is_empty()).collect(),
+        LoadError::Config(config_error) => {
+            config_error.problems.iter().map(|p| p.key.clone()).filter(|key| !key.is_empty()).collect()
+        }
         LoadError::UnknownGroup { key, .. } => vec![(*key).to_owned()],
         _ => Vec::new(),
     }

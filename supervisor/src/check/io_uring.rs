@@ -1,5 +1,5 @@
-//! Checks io_uring, with which the gateway serves sockets: whether the user of the node can use it, and whether enough memory can be
-//! locked.
+//! Checks io_uring, with which the gateway serves sockets: whether the user of the node can use it, and whether enough
+//! memory can be locked.
 
 use std::fs;
 
@@ -13,7 +13,8 @@ use crate::engine::sys;
 
 /// First kernel with all io_uring features that the gateway needs. Source: `daemons/gateway/README.md`.
 const KERNEL_MIN: (u32, u32) = (6, 0);
-/// From this kernel on, rings count against the locked memory limit of their user, except for root. Source: Linux, `io_uring/memmap.c`.
+/// From this kernel on, rings count against the locked memory limit of their user, except for root. Source: Linux,
+/// `io_uring/memmap.c`.
 const MEMLOCK_CHARGED_SINCE: (u32, u32) = (6, 14);
 /// `DefaultLimitMEMLOCK=` of systemd. Unit: bytes. Source: systemd-system.conf(5).
 const MEMLOCK_DEFAULT_BYTES: u64 = 8 << 20;
@@ -48,14 +49,18 @@ impl KernelSupport {
         match self.disabled {
             2.. => Some(("kernel.io_uring_disabled is 2".into(), enable_command.into())),
             1 if !is_member => {
-                let reason = format!("kernel.io_uring_disabled is 1 and {} is not in the group kernel.io_uring_group", account.name);
+                let reason = format!(
+                    "kernel.io_uring_disabled is 1 and {} is not in the group kernel.io_uring_group",
+                    account.name
+                );
                 Some((reason, format!("{enable_command}, or take {} into that group", account.name)))
             }
             _ if self.release < KERNEL_MIN => {
                 Some((format!("Linux {}.{}", self.release.0, self.release.1), "run Linux 6.0 or newer".into()))
             }
             _ if !self.caller_has_access => {
-                let advice = "allow io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile of the container";
+                let advice = "allow io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile of the \
+                    container";
                 Some(("a seccomp profile forbids it, as Docker's standard one does".into(), advice.into()))
             }
             _ => None,
@@ -81,7 +86,9 @@ pub(super) fn check(config: Option<&Config>, run_as: &RunAs) -> Vec<Finding> {
 fn evaluate(reactor: Reactor, rings: usize, kernel: KernelSupport, run_as: &RunAs) -> Vec<Finding> {
     match (reactor, kernel.refusal(&run_as.account)) {
         (Reactor::Epoll, _) => vec![passed("kernel", "epoll serves clients, as gateway.reactor says")],
-        (_, None) => std::iter::once(passed("kernel", "io_uring")).chain(check_memlock(reactor, rings, kernel, run_as)).collect(),
+        (_, None) => {
+            std::iter::once(passed("kernel", "io_uring")).chain(check_memlock(reactor, rings, kernel, run_as)).collect()
+        }
         (Reactor::Auto, Some((reason, advice))) => {
             vec![warning(
                 "kernel",
@@ -90,7 +97,8 @@ fn evaluate(reactor: Reactor, rings: usize, kernel: KernelSupport, run_as: &RunA
             )]
         }
         (Reactor::IoUring, Some((reason, advice))) => {
-            let text = format!("no io_uring ({reason}), and gateway.reactor allows nothing else: the gateway cannot serve");
+            let text =
+                format!("no io_uring ({reason}), and gateway.reactor allows nothing else: the gateway cannot serve");
             vec![error("kernel", text, format!("{advice}; or gateway.reactor: auto"))]
         }
     }
@@ -111,7 +119,11 @@ fn check_memlock(reactor: Reactor, rings: usize, kernel: KernelSupport, run_as: 
     }
     let text = format!("{text}; {} are allowed", mib(limit));
     let advice = "LimitMEMLOCK=infinity in the unit, or ulimit -l unlimited";
-    Some(if reactor == Reactor::IoUring && limit < needed { error("limits", text, advice) } else { warning("limits", text, advice) })
+    Some(if reactor == Reactor::IoUring && limit < needed {
+        error("limits", text, advice)
+    } else {
+        warning("limits", text, advice)
+    })
 }
 
 #[cfg(test)]
@@ -119,7 +131,8 @@ mod tests {
     use super::super::{Level, run_as};
     use super::*;
 
-    const UNRESTRICTED: KernelSupport = KernelSupport { release: (6, 18), disabled: 0, group: None, caller_has_access: true };
+    const UNRESTRICTED: KernelSupport =
+        KernelSupport { release: (6, 18), disabled: 0, group: None, caller_has_access: true };
 
     /// Finding about io_uring for a node that runs in this unit.
     fn first_finding(reactor: Reactor, kernel: KernelSupport, unit: &str) -> Finding {
@@ -134,7 +147,11 @@ mod tests {
             (UNRESTRICTED, Level::Ok, "io_uring"),
             (KernelSupport { disabled: 1, ..UNRESTRICTED }, Level::Warning, "im is not in the group"),
             (KernelSupport { disabled: 1, group: Some(4712), ..UNRESTRICTED }, Level::Ok, "io_uring"),
-            (KernelSupport { disabled: 2, group: Some(4712), ..UNRESTRICTED }, Level::Warning, "io_uring_disabled is 2"),
+            (
+                KernelSupport { disabled: 2, group: Some(4712), ..UNRESTRICTED },
+                Level::Warning,
+                "io_uring_disabled is 2",
+            ),
             (KernelSupport { release: (5, 15), ..UNRESTRICTED }, Level::Warning, "Linux 5.15"),
             (KernelSupport { caller_has_access: false, ..UNRESTRICTED }, Level::Warning, "seccomp"),
         ] {
@@ -150,8 +167,9 @@ mod tests {
     /// Row 79 of `docs/faults.md` on a large machine: rings are available, but not enough memory can be locked.
     #[test]
     fn memlock_limit_is_checked_against_ring_count() {
-        let memlock_finding =
-            |reactor, rings, kernel, unit: &str| evaluate(reactor, rings, kernel, &run_as::tests::run_as(unit)).into_iter().nth(1);
+        let memlock_finding = |reactor, rings, kernel, unit: &str| {
+            evaluate(reactor, rings, kernel, &run_as::tests::run_as(unit)).into_iter().nth(1)
+        };
         let level = |rings, unit| memlock_finding(Reactor::IoUring, rings, UNRESTRICTED, unit).unwrap().level;
         assert_eq!(level(3, ""), Level::Ok);
         assert_eq!(level(8, ""), Level::Warning, "8 MiB do not hold the rings of two gateways");
@@ -159,8 +177,16 @@ mod tests {
         assert_eq!(level(33, "LimitMEMLOCK=infinity\n"), Level::Ok);
         assert_eq!(level(33, "LimitMEMLOCK=64M\n"), Level::Ok);
         assert_eq!(level(3, "LimitMEMLOCK=1M:64M\n"), Level::Error);
-        assert_eq!(memlock_finding(Reactor::Auto, 33, UNRESTRICTED, "").unwrap().level, Level::Warning, "epoll takes over");
-        assert_eq!(memlock_finding(Reactor::Auto, 33, KernelSupport { release: (6, 1), ..UNRESTRICTED }, ""), None, "not counted there");
+        assert_eq!(
+            memlock_finding(Reactor::Auto, 33, UNRESTRICTED, "").unwrap().level,
+            Level::Warning,
+            "epoll takes over"
+        );
+        assert_eq!(
+            memlock_finding(Reactor::Auto, 33, KernelSupport { release: (6, 1), ..UNRESTRICTED }, ""),
+            None,
+            "not counted there"
+        );
         assert_eq!(level(256, include_str!("../../../systemd/wukongim.service")), Level::Ok);
     }
 

@@ -1,4 +1,5 @@
-//! Checks ports before a start: which process uses them, and whether they can be bound. Binds them for a moment, but never listens.
+//! Checks ports before a start: which process uses them, and whether they can be bound. Binds them for a moment, but
+//! never listens.
 
 use std::fs;
 use std::io;
@@ -30,13 +31,18 @@ struct PortHolder {
 /// Checks the public ports (row 16 of `docs/faults.md`). Ports that this node's own supervisor holds are fine.
 pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let supervisor_pid = lock_holder_pid(&config.runtime_dir);
-    let mut findings: Vec<Finding> = config.public_addrs.iter().map(|addr| check_port(addr, run_as, supervisor_pid)).collect();
+    let mut findings: Vec<Finding> =
+        config.public_addrs.iter().map(|addr| check_port(addr, run_as, supervisor_pid)).collect();
     findings.extend(demo_addr(config).map(|addr| downgrade_to_warning(check_port(&addr, run_as, supervisor_pid))));
     findings.extend(supervisor_pid.map(|pid| passed("ports", format!("a supervisor runs this node (pid {pid})"))));
-    let backlog = fs::read_to_string("/proc/sys/net/core/somaxconn").ok().and_then(|t| t.trim().parse::<i32>().ok()).unwrap_or(0);
+    let backlog =
+        fs::read_to_string("/proc/sys/net/core/somaxconn").ok().and_then(|t| t.trim().parse::<i32>().ok()).unwrap_or(0);
     if backlog < LISTEN_BACKLOG {
         let advice = format!("sysctl -w net.core.somaxconn={LISTEN_BACKLOG}");
-        let text = format!("net.core.somaxconn is {backlog}: only that many connections can queue during a restart, not {LISTEN_BACKLOG}");
+        let text = format!(
+            "net.core.somaxconn is {backlog}: only that many connections can queue during a restart, not \
+             {LISTEN_BACKLOG}"
+        );
         findings.push(warning("ports", text, advice));
     }
     findings
@@ -45,7 +51,13 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
 /// Port of the chat demo, which the api opens itself.
 fn demo_addr(config: &Config) -> Option<PublicAddr> {
     let demo = &config.settings.demo;
-    demo.on.then_some(PublicAddr { daemon: Daemon::Api, name: "demo", label: "chat demo", key: "demo.addr", addr: demo.addr.0 })
+    demo.on.then_some(PublicAddr {
+        daemon: Daemon::Api,
+        name: "demo",
+        label: "chat demo",
+        key: "demo.addr",
+        addr: demo.addr.0,
+    })
 }
 
 /// Turns an error into a warning: the node also runs without this port.
@@ -66,7 +78,8 @@ fn check_port(public: &PublicAddr, run_as: &RunAs, supervisor_pid: Option<u32>) 
     }
     if !run_as.can_bind(public.addr.port()) {
         let advice = format!(
-            "AmbientCapabilities=CAP_NET_BIND_SERVICE and CapabilityBoundingSet=CAP_NET_BIND_SERVICE in the unit, or {} above 1023",
+            "AmbientCapabilities=CAP_NET_BIND_SERVICE and CapabilityBoundingSet=CAP_NET_BIND_SERVICE in the unit, or \
+             {} above 1023",
             public.key
         );
         return error("ports", format!("{prefix}: the unit gives no right to ports below 1024"), advice);
@@ -79,7 +92,9 @@ fn check_port(public: &PublicAddr, run_as: &RunAs, supervisor_pid: Option<u32>) 
         }
         Err(err) => {
             let advice = match err.kind() {
-                io::ErrorKind::AddrInUse => format!("end the process that has it, or set {} to another port", public.key),
+                io::ErrorKind::AddrInUse => {
+                    format!("end the process that has it, or set {} to another port", public.key)
+                }
                 io::ErrorKind::PermissionDenied => format!("CAP_NET_BIND_SERVICE, or {} above 1023", public.key),
                 _ => format!("set {} to an address of this machine", public.key),
             };
@@ -90,7 +105,9 @@ fn check_port(public: &PublicAddr, run_as: &RunAs, supervisor_pid: Option<u32>) 
 
 /// Reports a port on which a process listens.
 fn port_in_use(prefix: &str, public: &PublicAddr, holders: &[PortHolder], supervisor_pid: Option<u32>) -> Finding {
-    if supervisor_pid.is_some() && holders.iter().any(|h| Some(h.pid) == supervisor_pid || Some(h.parent_pid) == supervisor_pid) {
+    if supervisor_pid.is_some()
+        && holders.iter().any(|h| Some(h.pid) == supervisor_pid || Some(h.parent_pid) == supervisor_pid)
+    {
         return passed("ports", format!("{} {}, held by this node", public.label, public.addr));
     }
     let is_daemon_unit = |h: &&PortHolder| h.unit.as_deref().is_some_and(|u| u.starts_with("wk-"));
@@ -101,10 +118,17 @@ fn port_in_use(prefix: &str, public: &PublicAddr, holders: &[PortHolder], superv
         return error("ports", text, format!("systemctl stop {TARGET_UNIT}; starting wukongim.service also stops it"));
     }
     let names: Vec<String> = holders.iter().map(PortHolder::describe).collect();
-    let held_by = if names.is_empty() { "by a process that only root can see".to_owned() } else { format!("by {}", names.join(" and ")) };
+    let held_by = if names.is_empty() {
+        "by a process that only root can see".to_owned()
+    } else {
+        format!("by {}", names.join(" and "))
+    };
     let advice = match holders {
         [only] if only.pid == 1 => {
-            format!("systemctl stop the socket unit that has it (systemctl list-sockets), {TARGET_UNIT} when it is wk-*.socket")
+            format!(
+                "systemctl stop the socket unit that has it (systemctl list-sockets), {TARGET_UNIT} when it is \
+                 wk-*.socket"
+            )
         }
         _ => format!("end the process that has it, or set {} to another port", public.key),
     };
@@ -120,7 +144,12 @@ impl PortHolder {
     fn from_process(process: &Process) -> Option<Self> {
         let stat = process.stat().ok()?;
         let cgroup = fs::read_to_string(format!("/proc/{}/cgroup", stat.pid)).unwrap_or_default();
-        Some(Self { pid: stat.pid.unsigned_abs(), comm: stat.comm, unit: unit_from_cgroup(&cgroup), parent_pid: stat.ppid.unsigned_abs() })
+        Some(Self {
+            pid: stat.pid.unsigned_abs(),
+            comm: stat.comm,
+            unit: unit_from_cgroup(&cgroup),
+            parent_pid: stat.ppid.unsigned_abs(),
+        })
     }
 }
 
@@ -131,8 +160,8 @@ fn unit_from_cgroup(cgroup: &str) -> Option<String> {
     paths.flat_map(|path| path.rsplit('/')).find(|part| part.ends_with(".service")).map(str::to_owned)
 }
 
-/// Process that holds the lock of this node. It is looked up in `/proc`, because taking the lock for a moment could make a supervisor fail
-/// if it starts at the same time.
+/// Process that holds the lock of this node. It is looked up in `/proc`, because taking the lock for a moment could
+/// make a supervisor fail if it starts at the same time.
 pub(super) fn lock_holder_pid(dir: &Path) -> Option<u32> {
     let meta = fs::metadata(dir.join("lock")).ok()?;
     let file_id = (rustix::fs::major(meta.st_dev()), rustix::fs::minor(meta.st_dev()), meta.st_ino());
@@ -150,12 +179,23 @@ mod tests {
 
     #[test]
     fn port_is_ok_only_if_held_by_own_supervisor() {
-        let public = PublicAddr { daemon: Daemon::Gateway, name: "tcp", label: "tcp", key: "addr", addr: "0.0.0.0:5100".parse().unwrap() };
-        let check = |holders: &[PortHolder], supervisor_pid| super::port_in_use("gateway: addr", &public, holders, supervisor_pid);
+        let public = PublicAddr {
+            daemon: Daemon::Gateway,
+            name: "tcp",
+            label: "tcp",
+            key: "addr",
+            addr: "0.0.0.0:5100".parse().unwrap(),
+        };
+        let check = |holders: &[PortHolder], supervisor_pid| {
+            super::port_in_use("gateway: addr", &public, holders, supervisor_pid)
+        };
         let is_ok = |f: Finding| f.advice.is_empty();
         assert!(is_ok(check(&[holder(70, 1, Some("wukongim.service"))], Some(70))));
         assert!(is_ok(check(&[holder(71, 70, None)], Some(70))), "only its daemon has it");
-        assert!(!is_ok(check(&[holder(72, 1, Some("nginx.service"))], Some(70))), "the node is down, another program came");
+        assert!(
+            !is_ok(check(&[holder(72, 1, Some("nginx.service"))], Some(70))),
+            "the node is down, another program came"
+        );
         let unit_finding = check(&[holder(1, 0, None), holder(80, 1, Some("wk-gateway.service"))], None);
         assert!(
             unit_finding.text.contains("wk-gateway.service of the native set")
@@ -171,8 +211,14 @@ mod tests {
     #[test]
     fn finds_unit_in_cgroup_path() {
         assert_eq!(unit_from_cgroup("0::/system.slice/nginx.service\n").as_deref(), Some("nginx.service"));
-        assert_eq!(unit_from_cgroup("0::/wukongim.slice/wukongim.service/api@0\n").as_deref(), Some("wukongim.service"));
-        assert_eq!(unit_from_cgroup("1:name=systemd:/\n0::/wukongim.slice/wk-api.service\n").as_deref(), Some("wk-api.service"));
+        assert_eq!(
+            unit_from_cgroup("0::/wukongim.slice/wukongim.service/api@0\n").as_deref(),
+            Some("wukongim.service")
+        );
+        assert_eq!(
+            unit_from_cgroup("1:name=systemd:/\n0::/wukongim.slice/wk-api.service\n").as_deref(),
+            Some("wk-api.service")
+        );
         assert_eq!(unit_from_cgroup("0::/user.slice/session-1.scope\n"), None);
     }
 

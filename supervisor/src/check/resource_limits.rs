@@ -9,7 +9,8 @@ use super::run_as::RunAs;
 use crate::config::{Config, can_open_files};
 use crate::engine::cgroup::{CgroupMode, Cgroups, read_words};
 
-/// Mount points of control groups version 2. A system that also has version 1 uses `unified`. Source: the systemd file hierarchy.
+/// Mount points of control groups version 2. A system that also has version 1 uses `unified`. Source: the systemd file
+/// hierarchy.
 const CGROUP2_MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// Reports a configured limit of open files that exceeds the hard limit of the node's user. The daemon would not start.
@@ -25,7 +26,9 @@ pub(super) fn check_files_max(config: &Config, run_as: &RunAs) -> Option<Finding
 pub(super) fn check_cgroups(config: &Config, run_as: &RunAs) -> Vec<Finding> {
     let tree = match &run_as.unit {
         Some(_) if config.cgroup == CgroupMode::Auto => unit_controllers(run_as),
-        _ => Cgroups::probe(&config.cgroup).map(|(dir, controllers)| (format!("cgroup {}", dir.display()), controllers)),
+        _ => {
+            Cgroups::probe(&config.cgroup).map(|(dir, controllers)| (format!("cgroup {}", dir.display()), controllers))
+        }
     };
     let (containment, controllers) = match tree {
         Ok((text, controllers)) => (passed("cgroup", text), controllers),
@@ -38,18 +41,29 @@ pub(super) fn check_cgroups(config: &Config, run_as: &RunAs) -> Vec<Finding> {
             Vec::new(),
         ),
     };
-    let unenforceable =
-        config.spec.daemons.iter().flat_map(|(daemon, spec)| unenforceable_limits(&spec.policy, &controllers).map(move |m| (*daemon, m)));
-    let advice = "boot with cgroup v2 only (systemd.unified_cgroup_hierarchy=1), delegate the controller, or remove the key";
+    let unenforceable = config
+        .spec
+        .daemons
+        .iter()
+        .flat_map(|(daemon, spec)| unenforceable_limits(&spec.policy, &controllers).map(move |m| (*daemon, m)));
+    let advice =
+        "boot with cgroup v2 only (systemd.unified_cgroup_hierarchy=1), delegate the controller, or remove the key";
     let warnings = unenforceable.map(|(daemon, (key, controller))| {
-        warning("cgroup", format!("supervisor.daemons.{daemon}.{key} will have no effect: no controller {controller}"), advice)
+        warning(
+            "cgroup",
+            format!("supervisor.daemons.{daemon}.{key} will have no effect: no controller {controller}"),
+            advice,
+        )
     });
     let warnings: Vec<Finding> = warnings.collect();
     std::iter::once(containment).chain(warnings).collect()
 }
 
 /// Configured limits whose controller is missing.
-fn unenforceable_limits(policy: &DaemonPolicy, controllers: &[String]) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+fn unenforceable_limits(
+    policy: &DaemonPolicy,
+    controllers: &[String],
+) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
     let configured = [
         ("memoryMax", "memory", policy.memory_max.is_some()),
         ("pidsMax", "pids", policy.pids_max.is_some()),
@@ -67,7 +81,8 @@ fn unenforceable_limits(policy: &DaemonPolicy, controllers: &[String]) -> impl I
 fn unit_controllers(run_as: &RunAs) -> Result<(String, Vec<String>), String> {
     let delegated = run_as.delegated_controllers().ok_or("the unit has no Delegate=")?;
     let root = CGROUP2_MOUNTS.map(Path::new).into_iter().find(|dir| dir.join("cgroup.controllers").exists());
-    let available = read_words(&root.ok_or("no control groups of version 2 on this machine")?.join("cgroup.controllers"));
+    let available =
+        read_words(&root.ok_or("no control groups of version 2 on this machine")?.join("cgroup.controllers"));
     let usable: Vec<String> = delegated.into_iter().filter(|c| available.contains(c)).collect();
     let list = if usable.is_empty() { "none".to_owned() } else { usable.join(", ") };
     Ok((format!("delegated by the unit, controllers: {list}"), usable))
@@ -79,7 +94,8 @@ mod tests {
 
     #[test]
     fn reports_limit_without_its_controller() {
-        let limits = DaemonPolicy { memory_max: Some(wk_config::ByteSize(1)), cpu_weight: Some(10), ..DaemonPolicy::default() };
+        let limits =
+            DaemonPolicy { memory_max: Some(wk_config::ByteSize(1)), cpu_weight: Some(10), ..DaemonPolicy::default() };
         let missing_for = |controllers: &[&str]| {
             let controllers: Vec<String> = controllers.iter().map(|c| (*c).to_owned()).collect();
             unenforceable_limits(&limits, &controllers).collect::<Vec<_>>()

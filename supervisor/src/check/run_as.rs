@@ -40,13 +40,21 @@ impl Account {
     /// User of a unit: `User=`, `Group=`, `SupplementaryGroups=` and the groups that the user is a member of.
     fn for_unit(unit: &Unit) -> Result<Self, String> {
         let name = unit.value("User").unwrap_or("root");
-        let user = User::from_name(name).ok().flatten().ok_or_else(|| format!("User={name} of {} does not exist", unit.path.display()))?;
+        let user = User::from_name(name)
+            .ok()
+            .flatten()
+            .ok_or_else(|| format!("User={name} of {} does not exist", unit.path.display()))?;
         let group = |name: &str| Group::from_name(name).ok().flatten().map(|g| g.gid);
         let primary = match unit.value("Group") {
-            Some(name) => group(name).ok_or_else(|| format!("Group={name} of {} does not exist", unit.path.display()))?,
+            Some(name) => {
+                group(name).ok_or_else(|| format!("Group={name} of {} does not exist", unit.path.display()))?
+            }
             None => user.gid,
         };
-        let member_of = std::ffi::CString::new(name).ok().and_then(|n| nix::unistd::getgrouplist(&n, primary).ok()).unwrap_or_default();
+        let member_of = std::ffi::CString::new(name)
+            .ok()
+            .and_then(|n| nix::unistd::getgrouplist(&n, primary).ok())
+            .unwrap_or_default();
         let supplementary = unit.values("SupplementaryGroups").into_iter().filter_map(group);
         let gids = std::iter::once(primary).chain(member_of).chain(supplementary).map(Gid::as_raw).collect();
         Ok(Self { uid: user.uid.as_raw(), gids, name: name.to_owned() })
@@ -56,16 +64,23 @@ impl Account {
         self.gids.contains(&gid)
     }
 
-    /// Checks the modes of the path and of all folders above it. Access control lists are only considered if the user is the caller.
+    /// Checks the modes of the path and of all folders above it. Access control lists are only considered if the user
+    /// is the caller.
     pub(super) fn can_access(&self, path: &Path, permission: Permission) -> bool {
         if self.uid == rustix::process::geteuid().as_raw() {
-            return rustix::fs::accessat(rustix::fs::CWD, path, Access::from_bits_retain(permission as u32), rustix::fs::AtFlags::EACCESS)
-                .is_ok();
+            return rustix::fs::accessat(
+                rustix::fs::CWD,
+                path,
+                Access::from_bits_retain(permission as u32),
+                rustix::fs::AtFlags::EACCESS,
+            )
+            .is_ok();
         }
         // The mode of a link's target counts, not that of the link.
         let Ok(canonical) = fs::canonicalize(path) else { return false };
         let allows = |path: &Path, bits: u32| fs::metadata(path).is_ok_and(|m| self.mode_allows(&m, bits));
-        canonical.ancestors().skip(1).all(|dir| allows(dir, Permission::Execute as u32)) && allows(&canonical, permission as u32)
+        canonical.ancestors().skip(1).all(|dir| allows(dir, Permission::Execute as u32))
+            && allows(&canonical, permission as u32)
     }
 
     fn mode_allows(&self, meta: &fs::Metadata, bits: u32) -> bool {
@@ -90,15 +105,17 @@ pub(super) struct RunAs {
 }
 
 impl RunAs {
-    /// Chooses the unit's user if the unit runs this configuration, and otherwise the caller. If the unit's user does not exist, chooses
-    /// the caller and also returns an error text.
+    /// Chooses the unit's user if the unit runs this configuration, and otherwise the caller. If the unit's user does
+    /// not exist, chooses the caller and also returns an error text.
     pub(super) fn resolve(config_source: &ConfigSource, unit: Option<&Unit>) -> (Self, Option<String>) {
         let runs_this_config = |unit: &&Unit| {
             let (unit_config, config_file) = (unit.config_path(), config_source.file.as_deref());
             let canonical = |path: &Path| fs::canonicalize(path).unwrap_or_else(|_| path.to_path_buf());
             config_source.data.is_none()
                 && config_source.runtime.is_none()
-                && unit_config.zip(config_file).is_some_and(|(unit_config, config_file)| canonical(&unit_config) == canonical(config_file))
+                && unit_config
+                    .zip(config_file)
+                    .is_some_and(|(unit_config, config_file)| canonical(&unit_config) == canonical(config_file))
         };
         let unit = unit.filter(runs_this_config).cloned();
         let (account, user_error) = match unit.as_ref().map(Account::for_unit) {
@@ -112,11 +129,17 @@ impl RunAs {
     /// Environment variables that the supervisor will have.
     pub(super) fn env(&self, caller_env: &Env) -> Env {
         let Some(unit) = &self.unit else { return caller_env.clone() };
-        let home = User::from_uid(self.account.uid.into()).ok().flatten().map(|u| ("HOME".to_owned(), u.dir.display().to_string()));
-        let bin =
-            unit.values("ExecStart").first().and_then(|program| Path::new(program.trim_start_matches(['-', '@', ':', '+', '!'])).parent());
+        let home = User::from_uid(self.account.uid.into())
+            .ok()
+            .flatten()
+            .map(|u| ("HOME".to_owned(), u.dir.display().to_string()));
+        let bin = unit
+            .values("ExecStart")
+            .first()
+            .and_then(|program| Path::new(program.trim_start_matches(['-', '@', ':', '+', '!'])).parent());
         let bin = bin.map(|dir| ("WK_BIN_DIR".to_owned(), dir.display().to_string()));
-        // Source: WorkingDirectory= in systemd.exec(5). `~` is the home folder of the user; a missing folder may be marked with `-`.
+        // Source: WorkingDirectory= in systemd.exec(5). `~` is the home folder of the user; a missing folder may be
+        // marked with `-`.
         let folder = match unit.value("WorkingDirectory").map_or("/", |dir| dir.trim_start_matches('-')) {
             "~" => home.as_ref().map_or("/", |(_, home)| home.as_str()).to_owned(),
             dir => dir.to_owned(),
@@ -127,17 +150,28 @@ impl RunAs {
     /// Folders that systemd creates for the user before the program starts.
     pub(super) fn systemd_dirs(&self) -> Vec<PathBuf> {
         let Some(unit) = &self.unit else { return Vec::new() };
-        let kinds =
-            [("RuntimeDirectory", "/run"), ("StateDirectory", "/var/lib"), ("LogsDirectory", "/var/log"), ("CacheDirectory", "/var/cache")];
-        kinds.into_iter().flat_map(|(key, base)| unit.values(key).into_iter().map(move |name| Path::new(base).join(name))).collect()
+        let kinds = [
+            ("RuntimeDirectory", "/run"),
+            ("StateDirectory", "/var/lib"),
+            ("LogsDirectory", "/var/log"),
+            ("CacheDirectory", "/var/cache"),
+        ];
+        kinds
+            .into_iter()
+            .flat_map(|(key, base)| unit.values(key).into_iter().map(move |name| Path::new(base).join(name)))
+            .collect()
     }
 
     /// Reason why the sandbox of the unit forbids writing below a path, and what to add to the unit.
     pub(super) fn write_restriction(&self, path: &Path) -> Option<(String, String)> {
         let unit = self.unit.as_ref()?;
         let is_within = |list: &[PathBuf]| list.iter().any(|dir| path.starts_with(dir));
-        let writable: Vec<PathBuf> =
-            unit.values("ReadWritePaths").iter().map(|p| p.trim_start_matches(['-', '+']).into()).chain(self.systemd_dirs()).collect();
+        let writable: Vec<PathBuf> = unit
+            .values("ReadWritePaths")
+            .iter()
+            .map(|p| p.trim_start_matches(['-', '+']).into())
+            .chain(self.systemd_dirs())
+            .collect();
         let is_under = |list: &[&str]| is_within(&list.iter().map(PathBuf::from).collect::<Vec<_>>());
         let advice = || {
             format!(
@@ -148,7 +182,10 @@ impl RunAs {
             )
         };
         if self.is_hidden(path) {
-            return Some(("is hidden by ProtectHome= of the unit".into(), format!("a folder below {}", join_paths(&self.systemd_dirs()))));
+            return Some((
+                "is hidden by ProtectHome= of the unit".into(),
+                format!("a folder below {}", join_paths(&self.systemd_dirs())),
+            ));
         }
         let strict = unit.value("ProtectSystem") == Some("strict");
         let is_writable = is_within(&writable)
@@ -171,8 +208,8 @@ impl RunAs {
         if hard == "infinity" { Some(u64::MAX) } else { hard.parse().ok() }
     }
 
-    /// Limit of locked memory for processes of the unit, or `default` if the unit sets none. `None`: there is no unit, so the caller's
-    /// limit counts. Unit: bytes.
+    /// Limit of locked memory for processes of the unit, or `default` if the unit sets none. `None`: there is no unit,
+    /// so the caller's limit counts. Unit: bytes.
     pub(super) fn memlock_max(&self, default: u64) -> Option<u64> {
         let Some(value) = self.unit.as_ref()?.value("LimitMEMLOCK") else { return Some(default) };
         let soft = value.split(':').next().unwrap_or(value);
@@ -183,7 +220,11 @@ impl RunAs {
             Some("G") => 30,
             _ => 0,
         };
-        if soft == "infinity" { Some(u64::MAX) } else { digits.parse::<u64>().ok().map(|n| n.saturating_mul(1 << shift)) }
+        if soft == "infinity" {
+            Some(u64::MAX)
+        } else {
+            digits.parse::<u64>().ok().map(|n| n.saturating_mul(1 << shift))
+        }
     }
 
     /// Controllers that the unit delegates. `None`: it delegates nothing.
@@ -199,10 +240,15 @@ impl RunAs {
     /// Whether the node may bind this port. A privileged port needs a capability that the unit must grant.
     pub(super) fn can_bind(&self, port: u16) -> bool {
         let Some(unit) = &self.unit else { return true };
-        let first_unprivileged =
-            fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok().and_then(|t| t.trim().parse().ok()).unwrap_or(1024u16);
+        let first_unprivileged = fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start")
+            .ok()
+            .and_then(|t| t.trim().parse().ok())
+            .unwrap_or(1024u16);
         let ambient = unit.values("AmbientCapabilities").contains(&"CAP_NET_BIND_SERVICE");
-        port == 0 || port >= first_unprivileged || ambient || (self.account.uid == 0 && unit.value("CapabilityBoundingSet").is_none())
+        port == 0
+            || port >= first_unprivileged
+            || ambient
+            || (self.account.uid == 0 && unit.value("CapabilityBoundingSet").is_none())
     }
 }
 
@@ -238,12 +284,16 @@ pub(super) mod tests {
         fs::write(inner.join("file"), "").unwrap();
         let other = Account { uid: 4711, gids: vec![4712], name: "im".into() };
         mode(dir.path(), 0o755);
-        for (folder, file, can_create, can_read) in [(0o755, 0o644, false, true), (0o757, 0o600, true, false), (0o754, 0o644, false, false)]
+        for (folder, file, can_create, can_read) in
+            [(0o755, 0o644, false, true), (0o757, 0o600, true, false), (0o754, 0o644, false, false)]
         {
             mode(&inner, folder);
             mode(&inner.join("file"), file);
             assert_eq!(
-                (other.can_access(&inner, Permission::CreateFiles), other.can_access(&inner.join("file"), Permission::Read)),
+                (
+                    other.can_access(&inner, Permission::CreateFiles),
+                    other.can_access(&inner.join("file"), Permission::Read)
+                ),
                 (can_create, can_read),
                 "{folder:o} {file:o}"
             );
@@ -259,20 +309,26 @@ pub(super) mod tests {
         mode(&inner, 0o700);
         mode(dir.path(), 0o755);
         let root = Account { uid: 0, ..member };
-        assert!(root.mode_allows(&fs::metadata(&inner).unwrap(), 3) && !root.mode_allows(&fs::metadata(inner.join("file")).unwrap(), 1));
+        assert!(
+            root.mode_allows(&fs::metadata(&inner).unwrap(), 3)
+                && !root.mode_allows(&fs::metadata(inner.join("file")).unwrap(), 1)
+        );
     }
 
     #[test]
     fn sandbox_restriction_comes_with_advice() {
         let run_as = run_as(
-            "StateDirectory=im\nRuntimeDirectory=im\nReadWritePaths=-/srv/im\nProtectSystem=strict\nProtectHome=yes\nPrivateTmp=yes\n",
+            "StateDirectory=im\nRuntimeDirectory=im\nReadWritePaths=-/srv/im\nProtectSystem=strict\nProtectHome=yes\n\
+             PrivateTmp=yes\n",
         );
         for writable in ["/var/lib/im/data", "/run/im", "/srv/im/data", "/tmp/x"] {
             assert_eq!(run_as.write_restriction(Path::new(writable)), None, "{writable}");
         }
         let (reason, advice) = run_as.write_restriction(Path::new("/data/im")).unwrap();
         assert!(
-            reason.contains("ProtectSystem=strict") && advice.contains("ReadWritePaths=/data/im") && advice.contains("/var/lib/im"),
+            reason.contains("ProtectSystem=strict")
+                && advice.contains("ReadWritePaths=/data/im")
+                && advice.contains("/var/lib/im"),
             "{reason} {advice}"
         );
         assert!(run_as.write_restriction(Path::new("/home/im")).unwrap().0.contains("ProtectHome"));
@@ -283,7 +339,10 @@ pub(super) mod tests {
     #[test]
     fn reads_limits_delegation_and_capabilities_from_unit() {
         let shipped = run_as("LimitNOFILE=1000:2000\nDelegate=cpu memory\nCapabilityBoundingSet=\n");
-        assert_eq!((shipped.files_max(), shipped.delegated_controllers()), (Some(2000), Some(vec!["cpu".into(), "memory".into()])));
+        assert_eq!(
+            (shipped.files_max(), shipped.delegated_controllers()),
+            (Some(2000), Some(vec!["cpu".into(), "memory".into()]))
+        );
         assert!(!shipped.can_bind(1) && shipped.can_bind(5100) && shipped.can_bind(0));
         let other = run_as("LimitNOFILE=infinity\nDelegate=no\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n");
         assert_eq!((other.files_max(), other.delegated_controllers()), (Some(u64::MAX), None));
@@ -296,14 +355,25 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("w.yaml");
         fs::write(&file, "").unwrap();
-        let unit = unit(&format!("ExecStart=/opt/im/wksupervisor run --config {}\nEnvironment=WK_MODE=release\n", file.display()));
+        let unit = unit(&format!(
+            "ExecStart=/opt/im/wksupervisor run --config {}\nEnvironment=WK_MODE=release\n",
+            file.display()
+        ));
         let uses_unit = |config_source: ConfigSource| RunAs::resolve(&config_source, Some(&unit)).0.unit.is_some();
         let config_source = ConfigSource { file: Some(file.clone()), ..ConfigSource::default() };
         assert!(uses_unit(config_source.clone()));
-        assert!(!uses_unit(ConfigSource { data: Some(dir.path().into()), ..config_source.clone() }) && !uses_unit(ConfigSource::default()));
+        assert!(
+            !uses_unit(ConfigSource { data: Some(dir.path().into()), ..config_source.clone() })
+                && !uses_unit(ConfigSource::default())
+        );
         assert!(!uses_unit(ConfigSource { file: Some(dir.path().join("other.yaml")), ..ConfigSource::default() }));
-        let env = RunAs::resolve(&config_source, Some(&unit)).0.env(&Env::from_pairs([("WK_MODE", "debug"), ("WK_BIN_DIR", "/ours")]));
-        assert_eq!((env.get("WK_MODE"), env.get("WK_BIN_DIR"), env.get("HOME")), (Some("release"), Some("/opt/im"), Some("/root")));
+        let env = RunAs::resolve(&config_source, Some(&unit))
+            .0
+            .env(&Env::from_pairs([("WK_MODE", "debug"), ("WK_BIN_DIR", "/ours")]));
+        assert_eq!(
+            (env.get("WK_MODE"), env.get("WK_BIN_DIR"), env.get("HOME")),
+            (Some("release"), Some("/opt/im"), Some("/root"))
+        );
         assert_eq!(env.working_dir(), Some(Path::new("/")), "where systemd starts it");
     }
 }

@@ -7,7 +7,8 @@ use wk_ctl::installation::Unit;
 /// `DefaultTimeoutStopSec=` of systemd, if nothing else is set.
 const SYSTEMD_DEFAULT: Duration = Duration::from_secs(90);
 
-/// Returns the file that sets `TimeoutStopSec=` for a unit, and the timeout. A timeout of `None` means that systemd waits forever.
+/// Returns the file that sets `TimeoutStopSec=` for a unit, and the timeout. A timeout of `None` means that systemd
+/// waits forever.
 pub(super) fn for_unit(unit: Option<&Unit>) -> (String, Option<Duration>) {
     let configured = unit.and_then(|unit| {
         let parse = |(file, value): (&std::path::Path, &str)| Some((file.display().to_string(), parse_timeout(value)?));

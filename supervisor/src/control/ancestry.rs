@@ -5,11 +5,12 @@ use crate::engine::proc;
 /// Maximum number of parents. A process with more may have created them to hide where it comes from.
 const PARENTS_MAX: usize = 64;
 
-/// Returns the pids of a peer, its parent, and so on. The list is empty if no daemon can have started the peer. If its parents cannot be
-/// determined, the list ends with our own pid, so that the peer counts as a process of the node.
+/// Returns the pids of a peer, its parent, and so on. The list is empty if no daemon can have started the peer. If its
+/// parents cannot be determined, the list ends with our own pid, so that the peer counts as a process of the node.
 pub(super) fn ancestry(pid: u32, uid: u32) -> Vec<u32> {
     let own_pid = std::process::id();
-    // Pid 0 means that the peer is in another container. A daemon never runs in another container, as another user, or in our session.
+    // Pid 0 means that the peer is in another container. A daemon never runs in another container, as another user, or
+    // in our session.
     if pid == 0
         || uid != rustix::process::geteuid().as_raw()
         || session_id(pid).is_some_and(|peer_session| session_id(own_pid) == Some(peer_session))
@@ -30,8 +31,8 @@ pub(super) fn ancestry(pid: u32, uid: u32) -> Vec<u32> {
             }
             // The peer itself has ended. Another process may still use its connection.
             (None, None) => break,
-            // The parent may have ended. Then its child has a new parent, with which the search goes on. Otherwise the parent is hidden
-            // from us, so it is not a daemon.
+            // The parent may have ended. Then its child has a new parent, with which the search goes on. Otherwise the
+            // parent is hidden from us, so it is not a daemon.
             (None, Some(child)) => match parent_pid(*child) {
                 Some(new_parent) if new_parent != next => next = new_parent,
                 _ => return ancestors,

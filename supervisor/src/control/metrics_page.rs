@@ -26,16 +26,46 @@ impl ControlState {
         let flag = |on: bool| u8::from(on).to_string();
         let backoff = format!("{:.3}", view.next_attempt.unwrap_or_default().as_secs_f64());
         let mut rows = vec![
-            ("wk_supervisor_instance_ready", "gauge", "1 while the instance is ready.", flag(view.state == State::Ready)),
-            ("wk_supervisor_instance_restarts", "gauge", "Crashes of the instance since its last reset.", view.restarts.to_string()),
-            ("wk_supervisor_instance_crash_loop", "gauge", "1 while the instance is in a crash loop.", flag(view.crash_loop)),
-            ("wk_supervisor_backoff_seconds", "gauge", "Time until an instance that crashed is started again. Unit: s.", backoff),
+            (
+                "wk_supervisor_instance_ready",
+                "gauge",
+                "1 while the instance is ready.",
+                flag(view.state == State::Ready),
+            ),
+            (
+                "wk_supervisor_instance_restarts",
+                "gauge",
+                "Crashes of the instance since its last reset.",
+                view.restarts.to_string(),
+            ),
+            (
+                "wk_supervisor_instance_crash_loop",
+                "gauge",
+                "1 while the instance is in a crash loop.",
+                flag(view.crash_loop),
+            ),
+            (
+                "wk_supervisor_backoff_seconds",
+                "gauge",
+                "Time until an instance that crashed is started again. Unit: s.",
+                backoff,
+            ),
         ];
         if view.pid != 0 {
             let seconds = format!("{}.{:03}", usage.cpu_ms / 1000, usage.cpu_ms % 1000);
             rows.extend([
-                ("wk_supervisor_instance_cpu_seconds_total", "counter", "Processor time since its last start. Unit: s.", seconds),
-                ("wk_supervisor_instance_resident_bytes", "gauge", "Resident memory. Unit: bytes.", usage.memory_bytes.to_string()),
+                (
+                    "wk_supervisor_instance_cpu_seconds_total",
+                    "counter",
+                    "Processor time since its last start. Unit: s.",
+                    seconds,
+                ),
+                (
+                    "wk_supervisor_instance_resident_bytes",
+                    "gauge",
+                    "Resident memory. Unit: bytes.",
+                    usage.memory_bytes.to_string(),
+                ),
                 ("wk_supervisor_instance_open_fds", "gauge", "Open file descriptors.", usage.open_fds.to_string()),
             ]);
         }
@@ -49,7 +79,11 @@ impl ControlState {
             "1 for the state that the instance is in (label state), 0 for all others.",
         );
         for state in (State::Down as i32..=State::Failed as i32).filter_map(|number| State::try_from(number).ok()) {
-            page += &format!("wk_supervisor_instance_state{{state=\"{}\"}} {}\n", state_name(state.into()), u8::from(state == view.state));
+            page += &format!(
+                "wk_supervisor_instance_state{{state=\"{}\"}} {}\n",
+                state_name(state.into()),
+                u8::from(state == view.state)
+            );
         }
         page
     }

@@ -1,4 +1,5 @@
-//! Service of `node.sock`. It sends the daemons the node table, which lists the processes of the node and their sockets.
+//! Service of `node.sock`. It sends the daemons the node table, which lists the processes of the node and their
+//! sockets.
 
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::WatchStream;
@@ -31,7 +32,8 @@ impl NodeTable for NodeService {
     async fn report_stall(&self, request: Rq<node::StallReport>) -> Result<Response<node::StallReply>, Status> {
         let report = request.into_inner();
         let name = report.instance.parse().map_err(|_| Status::invalid_argument("unknown instance"))?;
-        tracing::warn!(reporter = report.reporter, %name, stalled_ms = report.stalled_ms, "link without progress reported");
+        tracing::warn!(reporter = report.reporter, %name, stalled_ms = report.stalled_ms,
+            "link without progress reported");
         self.0.send_command(move |engine| engine.on_stall_report(name, report.incarnation))?;
         Ok(Response::new(node::StallReply {}))
     }

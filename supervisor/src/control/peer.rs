@@ -61,7 +61,8 @@ impl AsyncWrite for Conn {
     }
 }
 
-/// Identifies the peer of each connection. A peer without credentials is disconnected at once. A peer without a role gets an error at its first call.
+/// Identifies the peer of each connection. A peer without credentials is disconnected at once. A peer without a role
+/// gets an error at its first call.
 pub fn identify_peers(incoming: impl Stream<Item = UnixStream>) -> impl Stream<Item = io::Result<Conn>> {
     incoming.filter_map(|stream| async move {
         match identify(&stream) {
@@ -100,27 +101,34 @@ pub struct AuthGuard<S> {
 }
 
 impl<S> AuthGuard<S> {
-    pub fn new(inner: S, policy: Arc<AccessPolicy>, events: EventHub, snapshot: watch::Receiver<Arc<Snapshot>>) -> Self {
+    pub fn new(
+        inner: S,
+        policy: Arc<AccessPolicy>,
+        events: EventHub,
+        snapshot: watch::Receiver<Arc<Snapshot>>,
+    ) -> Self {
         Self { inner, policy, events, snapshot }
     }
 
-    /// Recognizes the api daemon, which calls on behalf of an operator and names that operator in a header. From any other process this
-    /// header is ignored.
+    /// Recognizes the api daemon, which calls on behalf of an operator and names that operator in a header. From any
+    /// other process this header is ignored.
     fn identify_operator(&self, request: &mut http::Request<Body>) {
         let Some(peer) = request.extensions().get::<Arc<Peer>>().cloned() else { return };
         let is_api = |instance: &InstanceView| {
             instance.name.daemon == Daemon::Api && instance.pid != 0 && i64::from(instance.pid) == i64::from(peer.pid)
         };
         if self.snapshot.borrow().instances.iter().any(is_api) {
-            let name = request.headers().get("wk-operator").and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
+            let name =
+                request.headers().get("wk-operator").and_then(|name| name.to_str().ok()).unwrap_or_default().to_owned();
             request.extensions_mut().insert(Arc::new(Peer { operator: Some(name), ..(*peer).clone() }));
         }
     }
 
-    /// Whether the peer is a process of the node. Such processes run as the node's user, but must not get that user's permissions, because
-    /// an attacker may control one of them.
+    /// Whether the peer is a process of the node. Such processes run as the node's user, but must not get that user's
+    /// permissions, because an attacker may control one of them.
     fn is_node_process(&self, peer: &Peer) -> bool {
-        let daemons: Vec<u32> = self.snapshot.borrow().instances.iter().map(|instance| instance.pid).filter(|pid| *pid != 0).collect();
+        let daemons: Vec<u32> =
+            self.snapshot.borrow().instances.iter().map(|instance| instance.pid).filter(|pid| *pid != 0).collect();
         is_node_process(peer, &daemons, std::process::id())
     }
 
@@ -129,8 +137,11 @@ impl<S> AuthGuard<S> {
         let peer = peer.map_or(&unknown, |p| &**p);
         let (role, required) = (self.policy.role(peer), required_role(path));
         let (from_manager, from_node) = (peer.operator.is_some(), self.is_node_process(peer));
-        let is_allowed =
-            if from_manager { is_allowed_for_manager(path, self.snapshot.borrow().allow_kill) } else { role >= required && !from_node };
+        let is_allowed = if from_manager {
+            is_allowed_for_manager(path, self.snapshot.borrow().allow_kill)
+        } else {
+            role >= required && !from_node
+        };
         if is_allowed {
             return None;
         }
@@ -140,7 +151,12 @@ impl<S> AuthGuard<S> {
         } else if from_node {
             format!("{method} is not for processes that the node has started: use wkctl in a shell of your own")
         } else {
-            format!("{method} needs the role {}, this peer has {}: {}", required.name(), role.name(), self.policy.role_hint(required))
+            format!(
+                "{method} needs the role {}, this peer has {}: {}",
+                required.name(),
+                role.name(),
+                self.policy.role_hint(required)
+            )
         };
         let actor = peer.to_string();
         tracing::warn!(actor, text, "call refused");

@@ -24,8 +24,8 @@ pub(super) fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Marks a ready daemon as degraded if one of its components does not work, and returns whether it did. Daemons that require it are not
-/// affected. If a working component has a warning, the warning is shown and the daemon stays ready.
+/// Marks a ready daemon as degraded if one of its components does not work, and returns whether it did. Daemons that
+/// require it are not affected. If a working component has a warning, the warning is shown and the daemon stays ready.
 pub(super) fn apply_component_health(instance: &mut pb::InstanceStatus) -> bool {
     let worst = instance.components.iter().filter(|c| !c.why.is_empty()).min_by_key(|c| c.serving);
     let Some(component) = worst.filter(|_| instance.state() == node::State::Ready) else { return false };
@@ -40,18 +40,30 @@ pub(super) fn apply_component_health(instance: &mut pb::InstanceStatus) -> bool 
 impl ControlState {
     /// Builds the status of the node. CPU and memory values are measured now, or taken from a recent measurement.
     pub(super) fn status(&self, snapshot: &Snapshot, names: &[String]) -> pb::Snapshot {
-        let is_selected = |v: &&InstanceView| names.is_empty() || names.iter().any(|n| names::matches_instance(n, &v.name.to_string()));
+        let is_selected = |v: &&InstanceView| {
+            names.is_empty() || names.iter().any(|n| names::matches_instance(n, &v.name.to_string()))
+        };
         let age = snapshot.taken_at.elapsed();
         pb::Snapshot {
             up_ms: millis(self.started_at.elapsed()),
-            instances: snapshot.instances.iter().filter(is_selected).map(|v| self.instance_status(snapshot, v, age)).collect(),
+            instances: snapshot
+                .instances
+                .iter()
+                .filter(is_selected)
+                .map(|v| self.instance_status(snapshot, v, age))
+                .collect(),
             ops: snapshot.node.ops.iter().filter(|o| o.state != "done").cloned().collect(),
             containment: self.containment.clone(),
             ..snapshot.node.clone()
         }
     }
 
-    pub(super) fn instance_status(&self, snapshot: &Snapshot, view: &InstanceView, age: Duration) -> pb::InstanceStatus {
+    pub(super) fn instance_status(
+        &self,
+        snapshot: &Snapshot,
+        view: &InstanceView,
+        age: Duration,
+    ) -> pb::InstanceStatus {
         let sample = self.sampler.sample(view.pid, view.incarnation, view.state);
         let mut pending_restart = Vec::new();
         if has_binary_changed(view.pid, &self.config.program_path(view.name.daemon)) {
@@ -87,16 +99,25 @@ impl ControlState {
 
     pub(super) fn why_reply(&self, snapshot: &Snapshot, explanation: &Explanation) -> pb::WhyReply {
         let Some(view) = explanation.chain.first() else { return pb::WhyReply::default() };
-        let link = |v: &InstanceView| pb::WhyLink { name: v.name.to_string(), state: state_name(v.state.into()), why: v.reason.clone() };
+        let link = |v: &InstanceView| pb::WhyLink {
+            name: v.name.to_string(),
+            state: state_name(v.state.into()),
+            why: v.reason.clone(),
+        };
         let next_crash = view.crashes + 1;
         pb::WhyReply {
             code: 0,
             message: String::new(),
             instance: Some(self.instance_status(snapshot, view, Duration::ZERO)),
             chain: explanation.chain.iter().map(link).collect(),
-            last_exit: view.last_exit.as_ref().map(|exit| last_exit_to_proto(exit, explanation.last_exit_age.unwrap_or_default())),
+            last_exit: view
+                .last_exit
+                .as_ref()
+                .map(|exit| last_exit_to_proto(exit, explanation.last_exit_age.unwrap_or_default())),
             log_tail: crate::observe::logs::tail(&self.config.log_path(view.name), explanation.log_start),
-            backoff_ms: (next_crash..next_crash + BACKOFF_DELAYS_SHOWN).map(|n| millis(delay(&explanation.backoff, n))).collect(),
+            backoff_ms: (next_crash..next_crash + BACKOFF_DELAYS_SHOWN)
+                .map(|n| millis(delay(&explanation.backoff, n)))
+                .collect(),
             backoff_jitter: Some(explanation.backoff.jitter.0),
             backoff_reset_ms: Some(millis(explanation.backoff.reset_after.0)),
             crashes: view.crashes,
@@ -126,8 +147,8 @@ pub(crate) fn graph(node_spec: &NodeSpec, instances: &[InstanceView]) -> pb::Gra
 /// Times of the last start and of the recorded full starts, latest first.
 pub(super) fn start_timings(snapshot: &Snapshot) -> Vec<pb::Timing> {
     let mut timings: Vec<pb::Timing> = snapshot.start_history.iter().map(StartTiming::to_proto).collect();
-    // Only starts of the whole node are recorded, so add the last start if it was a partial one. There is no last start until this
-    // supervisor has completed one.
+    // Only starts of the whole node are recorded, so add the last start if it was a partial one. There is no last start
+    // until this supervisor has completed one.
     if let Some(last) = snapshot.node.timing.as_ref().filter(|last| timings.first() != Some(last)) {
         timings.insert(0, last.clone());
     }
@@ -146,7 +167,11 @@ fn last_exit_to_proto(last_exit: &LastExit, ago: Duration) -> pb::LastExit {
 }
 
 pub(crate) fn plan_response(planned: Result<pb::PlanReply, Refusal>) -> pb::PlanReply {
-    planned.unwrap_or_else(|refusal| pb::PlanReply { code: refusal.code(), message: refusal.message, ..Default::default() })
+    planned.unwrap_or_else(|refusal| pb::PlanReply {
+        code: refusal.code(),
+        message: refusal.message,
+        ..Default::default()
+    })
 }
 
 pub(super) fn command_response(result: Result<String, Refusal>) -> Response<pb::CommandReply> {
@@ -155,7 +180,11 @@ pub(super) fn command_response(result: Result<String, Refusal>) -> Response<pb::
 }
 
 pub(super) fn reload_response(result: Result<pb::ReloadReply, Refusal>) -> pb::ReloadReply {
-    result.unwrap_or_else(|refusal| pb::ReloadReply { code: refusal.code(), message: refusal.message, ..Default::default() })
+    result.unwrap_or_else(|refusal| pb::ReloadReply {
+        code: refusal.code(),
+        message: refusal.message,
+        ..Default::default()
+    })
 }
 
 pub(super) fn refusal_event(refusal: Refusal) -> pb::OpEvent {
@@ -173,7 +202,12 @@ mod tests {
     fn failing_component_degrades_ready_daemon() {
         let instance = |name: &str, state: node::State, reason: &str| {
             let component = pb::Component { name: "wk.part".into(), serving: reason.is_empty(), why: reason.into() };
-            pb::InstanceStatus { name: name.into(), state: state.into(), components: vec![component], ..Default::default() }
+            pb::InstanceStatus {
+                name: name.into(),
+                state: state.into(),
+                components: vec![component],
+                ..Default::default()
+            }
         };
         let warning = pb::Component { name: "wk.part".into(), serving: true, why: "the certificate ends soon".into() };
         let mut instances = [
@@ -185,7 +219,12 @@ mod tests {
         let degraded = instances.each_mut().map(apply_component_health);
         let actual: Vec<_> = instances.iter().map(|i| (i.state(), i.why.as_str())).collect();
         let warned = (node::State::Ready, "the certificate ends soon");
-        let expected = [(node::State::Degraded, "the disk of /srv is full"), (node::State::Ready, ""), warned, (node::State::Starting, "")];
+        let expected = [
+            (node::State::Degraded, "the disk of /srv is full"),
+            (node::State::Ready, ""),
+            warned,
+            (node::State::Starting, ""),
+        ];
         assert_eq!((actual, degraded), (expected.to_vec(), [true, false, false, false]));
     }
 
@@ -197,7 +236,9 @@ mod tests {
             start_history: Arc::new(recorded.iter().map(|ms| start(*ms)).collect()),
             ..Snapshot::empty()
         };
-        let shown = |last, recorded: &[u64]| start_timings(&snapshot(last, recorded)).iter().map(|t| t.total_us / 1000).collect::<Vec<_>>();
+        let shown = |last, recorded: &[u64]| {
+            start_timings(&snapshot(last, recorded)).iter().map(|t| t.total_us / 1000).collect::<Vec<_>>()
+        };
         assert_eq!(shown(Some(9), &[9, 8, 7]), [9, 8, 7], "the last start was of the whole node");
         assert_eq!(shown(Some(2), &[9, 8, 7]), [2, 9, 8, 7], "it was a partial start");
         assert_eq!(shown(None, &[9, 8]), [9, 8], "no start has completed yet");

@@ -1,4 +1,5 @@
-//! Permissions on the control socket. The kernel identifies the user of a connection, and a table says what its role may call.
+//! Permissions on the control socket. The kernel identifies the user of a connection, and a table says what its role
+//! may call.
 
 use std::fmt;
 
@@ -72,12 +73,16 @@ impl AccessPolicy {
 
     /// Text that says which users have a role, and how to get it.
     pub fn role_hint(&self, required: Role) -> String {
-        let groups: Vec<&str> = self.groups.iter().filter(|(role, ..)| *role >= required).map(|(.., name)| name.as_str()).collect();
+        let groups: Vec<&str> =
+            self.groups.iter().filter(|(role, ..)| *role >= required).map(|(.., name)| name.as_str()).collect();
         match groups.first() {
             None => "only root and the user of the node have it".to_owned(),
             Some(first) => {
                 let list = groups.join(" or ");
-                format!("root and members of {list} have it; `usermod -aG {first} NAME` adds a member, who must log in again")
+                format!(
+                    "root and members of {list} have it; `usermod -aG {first} NAME` adds a member, who must log in \
+                     again"
+                )
             }
         }
     }
@@ -88,7 +93,8 @@ impl AccessPolicy {
     }
 }
 
-/// Lowest role that may call a method. Methods that are not in the table are for admins, so a new method is restricted until it is listed.
+/// Lowest role that may call a method. Methods that are not in the table are for admins, so a new method is restricted
+/// until it is listed.
 const METHOD_ROLES: [(&str, Role); 22] = [
     ("Hello", Role::Viewer),
     ("Status", Role::Viewer),
@@ -114,11 +120,13 @@ const METHOD_ROLES: [(&str, Role); 22] = [
     ("LogLevel", Role::Operator),
 ];
 
-/// Methods that operators may call from the manager pages, in addition to queries. `Stop` is missing, because the pages could not start the
-/// node again.
-const MANAGER_METHODS: [&str; 9] = ["Start", "Restart", "Scale", "Roll", "CancelOp", "Hold", "Reset", "Reload", "LogLevel"];
+/// Methods that operators may call from the manager pages, in addition to queries. `Stop` is missing, because the pages
+/// could not start the node again.
+const MANAGER_METHODS: [&str; 9] =
+    ["Start", "Restart", "Scale", "Roll", "CancelOp", "Hold", "Reset", "Reload", "LogLevel"];
 
-/// Whether a peer is a daemon of the node, or was started by one. `daemons`: their pids. `supervisor`: the parent of their orphans.
+/// Whether a peer is a daemon of the node, or was started by one. `daemons`: their pids. `supervisor`: the parent of
+/// their orphans.
 pub fn is_node_process(peer: &Peer, daemons: &[u32], supervisor: u32) -> bool {
     peer.ancestry.iter().any(|pid| *pid == supervisor || daemons.contains(pid))
 }
@@ -147,7 +155,8 @@ mod tests {
 
     #[test]
     fn highest_group_role_wins_and_root_and_owner_are_admins() {
-        let groups = [(Role::Admin, 10), (Role::Operator, 20), (Role::Viewer, 30)].map(|(role, gid)| (role, gid, String::new()));
+        let groups =
+            [(Role::Admin, 10), (Role::Operator, 20), (Role::Viewer, 30)].map(|(role, gid)| (role, gid, String::new()));
         let access_policy = AccessPolicy { uid: 7, groups: groups.into() };
         let cases = [
             (peer(0, &[]), Role::Admin),
@@ -175,19 +184,28 @@ mod tests {
 
     #[test]
     fn manager_may_query_and_operate_but_not_stop() {
-        let is_allowed = |method: &str, allow_kill| is_allowed_for_manager(&format!("/wk.supervisor.v1.Supervisor/{method}"), allow_kill);
-        for (method, allowed) in [("Status", true), ("Roll", true), ("Reload", true), ("Stop", false), ("Signal", false), ("Reexec", false)]
+        let is_allowed = |method: &str, allow_kill| {
+            is_allowed_for_manager(&format!("/wk.supervisor.v1.Supervisor/{method}"), allow_kill)
+        };
+        for (method, allowed) in
+            [("Status", true), ("Roll", true), ("Reload", true), ("Stop", false), ("Signal", false), ("Reexec", false)]
         {
             assert_eq!(is_allowed(method, false), allowed, "{method}");
         }
-        assert!(is_allowed("LogLevel", false) && is_allowed("Signal", true) && !is_allowed("Stop", true) && !is_allowed("", true));
+        assert!(
+            is_allowed("LogLevel", false)
+                && is_allowed("Signal", true)
+                && !is_allowed("Stop", true)
+                && !is_allowed("", true)
+        );
         let peer = Peer { pid: 7, comm: "wk-api".into(), operator: Some("ann".into()), ..Peer::default() };
         assert_eq!(peer.to_string(), "ann, uid 0 pid 7 wk-api");
     }
 
     #[test]
     fn node_processes_are_recognized_by_ancestry() {
-        for (ancestry, expected) in [(&[20][..], true), (&[99, 98, 20, 1], true), (&[99, 10, 1], true), (&[99, 98, 1], false), (&[], false)]
+        for (ancestry, expected) in
+            [(&[20][..], true), (&[99, 98, 20, 1], true), (&[99, 10, 1], true), (&[99, 98, 1], false), (&[], false)]
         {
             let peer = Peer { ancestry: ancestry.to_vec(), ..Peer::default() };
             assert_eq!(is_node_process(&peer, &[20, 21], 10), expected, "{peer:?}");
@@ -197,7 +215,9 @@ mod tests {
     #[test]
     fn methods_require_their_role_and_default_to_admin() {
         let path = |method: &str| format!("/wk.supervisor.v1.Supervisor/{method}");
-        for (method, role) in [("Status", Role::Viewer), ("Scale", Role::Operator), ("Reload", Role::Admin), ("Signal", Role::Admin)] {
+        for (method, role) in
+            [("Status", Role::Viewer), ("Scale", Role::Operator), ("Reload", Role::Admin), ("Signal", Role::Admin)]
+        {
             assert_eq!(required_role(&path(method)), role);
         }
         assert_eq!(required_role("/grpc.reflection/Anything"), Role::Admin, "what is not listed is closed");

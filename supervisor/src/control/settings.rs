@@ -29,11 +29,18 @@ pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
         default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
         source: config.sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_default(),
         waits: config.pending_keys.contains(&key),
-        overruled: config.overruled.get(&key.to_ascii_lowercase()).map(|value| redact_secrets(value)).unwrap_or_default(),
+        overruled: config
+            .overruled
+            .get(&key.to_ascii_lowercase())
+            .map(|value| redact_secrets(value))
+            .unwrap_or_default(),
         key,
     };
     let settings = config.settings.entries().into_iter().map(setting).collect();
-    pb::SettingsReply { settings, file: config.source.file.as_ref().map(|file| file.display().to_string()).unwrap_or_default() }
+    pb::SettingsReply {
+        settings,
+        file: config.source.file.as_ref().map(|file| file.display().to_string()).unwrap_or_default(),
+    }
 }
 
 /// Hides user, password and query in addresses, because they may be secret. A value may be a list.
@@ -51,7 +58,9 @@ fn redact_secrets(value: &str) -> String {
 /// Log filter for a level. It suppresses the verbose output of third-party libraries.
 fn filter_for_level(level: &str) -> Option<String> {
     match level {
-        "trace" | "debug" => Some(format!("{level},h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,openraft=error")),
+        "trace" | "debug" => {
+            Some(format!("{level},h2=info,hyper=info,hyper_util=info,tower=info,tonic=info,openraft=error"))
+        }
         "info" => Some("info,openraft=error".to_owned()),
         "warn" | "error" => Some(level.to_owned()),
         _ => None,
@@ -62,15 +71,21 @@ impl ControlState {
     /// Changes the log level of daemons. Each daemon restores its old level by itself after the given time.
     pub(super) async fn set_log_level(&self, request: pb::LogLevelRequest, actor: &Actor) -> Result<String, Refusal> {
         let pb::LogLevelRequest { names, level, for_ms } = request;
-        let filter =
-            filter_for_level(&level).ok_or_else(|| Refusal::new(Exit::Usage, "the level is none of trace, debug, info, warn, error"))?;
+        let filter = filter_for_level(&level)
+            .ok_or_else(|| Refusal::new(Exit::Usage, "the level is none of trace, debug, info, warn, error"))?;
         let duration = Duration::from_millis(for_ms).clamp(Duration::from_secs(1), LOG_LEVEL_DURATION_MAX);
         let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let running: Vec<(InstanceName, u64)> = {
             let snapshot = self.snapshot.borrow();
-            let is_selected =
-                |name: InstanceName| names.is_empty() || names.iter().any(|pattern| names::matches_instance(pattern, &name.to_string()));
-            snapshot.instances.iter().filter(|v| v.pid != 0 && is_selected(v.name)).map(|v| (v.name, v.generation)).collect()
+            let is_selected = |name: InstanceName| {
+                names.is_empty() || names.iter().any(|pattern| names::matches_instance(pattern, &name.to_string()))
+            };
+            snapshot
+                .instances
+                .iter()
+                .filter(|v| v.pid != 0 && is_selected(v.name))
+                .map(|v| (v.name, v.generation))
+                .collect()
         };
         if running.is_empty() {
             return Err(Refusal::new(Exit::NotFound, format!("{} does not run", names.join(", "))));
@@ -84,8 +99,10 @@ impl ControlState {
                 (name.to_string(), succeeded)
             }
         });
-        let (succeeded, failed): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().partition(|(_, succeeded)| *succeeded);
-        let join_names = |results: Vec<(String, bool)>| results.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
+        let (succeeded, failed): (Vec<_>, Vec<_>) =
+            join_all(calls).await.into_iter().partition(|(_, succeeded)| *succeeded);
+        let join_names =
+            |results: Vec<(String, bool)>| results.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
         if succeeded.is_empty() {
             return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", join_names(failed))));
         }
@@ -116,7 +133,8 @@ mod tests {
     fn settings_show_their_source_and_redact_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("wukongim.yaml");
-        let text = "mode: release\nconnIdleTime: 5m\nmanagerToken: s3cret\nwebhook:\n  httpAddr: http://u:s3cret@b/hook?token=s3cret\n";
+        let text = "mode: release\nconnIdleTime: 5m\nmanagerToken: s3cret\n\
+            webhook:\n  httpAddr: http://u:s3cret@b/hook?token=s3cret\n";
         std::fs::write(&file, text).unwrap();
         let env = Env::from_pairs([("WK_CONNIDLETIME", "2m")]);
         let source = ConfigSource { file: Some(file), data: Some(dir.path().to_owned()), ..ConfigSource::default() };

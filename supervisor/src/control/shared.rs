@@ -41,7 +41,9 @@ pub struct ControlState {
 impl ControlState {
     /// Sends work to the engine, which runs it in its event loop.
     pub(super) fn send_command(&self, command: impl FnOnce(&mut Engine) + Send + 'static) -> Result<(), Status> {
-        self.commands.try_send(Box::new(command)).map_err(|_| Status::resource_exhausted("too many commands are waiting"))
+        self.commands
+            .try_send(Box::new(command))
+            .map_err(|_| Status::resource_exhausted("too many commands are waiting"))
     }
 
     /// Sends work to the engine and waits for the result.

@@ -19,7 +19,9 @@ use crate::engine::Snapshot;
 use crate::engine::blocking::run_blocking;
 use crate::observe::events::EventHub;
 use crate::observe::logs;
-use crate::resource_limits::{LOG_FOLLOW_BYTES, LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL};
+use crate::resource_limits::{
+    LOG_FOLLOW_BYTES, LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL,
+};
 
 /// Stream of snapshots: one now, one after each change, and at least one every [`STATUS_INTERVAL`].
 pub(super) fn watch_snapshots(snapshot: watch::Receiver<Arc<Snapshot>>) -> impl Stream<Item = Arc<Snapshot>> {
@@ -35,16 +37,22 @@ pub(super) fn watch_snapshots(snapshot: watch::Receiver<Arc<Snapshot>>) -> impl 
 
 type StreamSender<T> = mpsc::Sender<Result<T, Status>>;
 
-/// Sends recorded events and, if requested, new ones. A reader that is too slow is told how many events it missed, and then the stream
-/// ends, so that the engine and other readers never wait for it. `None`: the stream ended early.
-pub(super) async fn stream_events(hub: EventHub, request: pb::EventsRequest, out: StreamSender<pb::Event>) -> Option<()> {
+/// Sends recorded events and, if requested, new ones. A reader that is too slow is told how many events it missed, and
+/// then the stream ends, so that the engine and other readers never wait for it. `None`: the stream ended early.
+pub(super) async fn stream_events(
+    hub: EventHub,
+    request: pb::EventsRequest,
+    out: StreamSender<pb::Event>,
+) -> Option<()> {
     // This reads a file, so it must not block other clients.
     let (recorded, mut new_events) = run_blocking(move || hub.subscribe()).await;
     let oldest = match request.since_ms {
         0 => i64::MIN,
         since => wk_rpc::clock::unix_ms().saturating_sub(i64::try_from(since).unwrap_or(i64::MAX)),
     };
-    let is_selected = |e: &pb::Event| request.names.is_empty() || request.names.iter().any(|n| names::matches_instance(n, &e.instance));
+    let is_selected = |e: &pb::Event| {
+        request.names.is_empty() || request.names.iter().any(|n| names::matches_instance(n, &e.instance))
+    };
     for event in recorded.iter().filter(|e| e.wall_ms >= oldest && is_selected(e)) {
         out.send(Ok((**event).clone())).await.ok()?;
     }
@@ -62,7 +70,13 @@ pub(super) async fn stream_events(hub: EventHub, request: pb::EventsRequest, out
             Ok(_) => {}
             Err(RecvError::Lagged(lagged)) => {
                 let text = format!("lagged({lagged}): this reader was too slow");
-                let marker = pb::Event { kind: "lagged".into(), wall_ms: wk_rpc::clock::unix_ms(), lagged, text, ..Default::default() };
+                let marker = pb::Event {
+                    kind: "lagged".into(),
+                    wall_ms: wk_rpc::clock::unix_ms(),
+                    lagged,
+                    text,
+                    ..Default::default()
+                };
                 return out.send(Ok(marker)).await.ok();
             }
             Err(RecvError::Closed) => return None,
@@ -84,8 +98,8 @@ impl LogTail {
         Self { path, file: end.ok(), partial_line: Vec::new() }
     }
 
-    /// Whole lines that were added since the last call. If the log was replaced, the old file is read to its end first. If it was emptied,
-    /// reading starts again at its beginning.
+    /// Whole lines that were added since the last call. If the log was replaced, the old file is read to its end first.
+    /// If it was emptied, reading starts again at its beginning.
     fn read_new_lines(&mut self) -> Vec<String> {
         if self.read() == 0 && self.is_rotated() {
             self.file = File::open(&self.path).ok();
@@ -132,16 +146,22 @@ impl LevelFilter {
     }
 }
 
-/// Sends the last lines of the logs, merged by time, and then new lines if requested. `files`: instance names with their log files.
-pub(super) async fn stream_logs(files: Vec<(String, PathBuf)>, request: pb::LogsRequest, out: StreamSender<pb::LogLine>) -> Option<()> {
+/// Sends the last lines of the logs, merged by time, and then new lines if requested. `files`: instance names with
+/// their log files.
+pub(super) async fn stream_logs(
+    files: Vec<(String, PathBuf)>,
+    request: pb::LogsRequest,
+    out: StreamSender<pb::LogLine>,
+) -> Option<()> {
     let (level, count) = (Level::parse(&request.level), request.lines as usize);
     let (mut followed, mut batch) = (Vec::new(), Vec::new());
     for (instance, path) in files.into_iter().take(LOG_STREAM_FILES_MAX) {
         // Take the position before reading the last lines. No line is missed, although one may be sent twice.
         let tail = LogTail::new(path.clone());
         let mut filter = LevelFilter { instance, level, header: EntryHeader::default() };
-        let last_lines =
-            filter.select(run_blocking(move || logs::last_lines(&path, if level.is_some() { LOG_LINES_MAX } else { count })).await);
+        let last_lines = filter.select(
+            run_blocking(move || logs::last_lines(&path, if level.is_some() { LOG_LINES_MAX } else { count })).await,
+        );
         let surplus = last_lines.len().saturating_sub(count);
         batch.extend(last_lines.into_iter().skip(surplus));
         followed.push((tail, filter));
@@ -174,8 +194,15 @@ mod tests {
         let path = dir.path().join("a.log");
         std::fs::write(&path, "old\n").unwrap();
         let mut tail = LogTail::new(path.clone());
-        let append =
-            |text: &str| std::fs::OpenOptions::new().create(true).append(true).open(&path).unwrap().write_all(text.as_bytes()).unwrap();
+        let append = |text: &str| {
+            std::fs::OpenOptions::new()
+                .create(true)
+                .append(true)
+                .open(&path)
+                .unwrap()
+                .write_all(text.as_bytes())
+                .unwrap()
+        };
         append("one\ntw");
         assert_eq!(tail.read_new_lines(), ["one"]);
         append("o\n");
@@ -184,7 +211,11 @@ mod tests {
         std::fs::rename(&path, dir.path().join("a.log.1")).unwrap();
         old.write_all(b"late\n").unwrap();
         append("three\n");
-        assert_eq!([tail.read_new_lines(), tail.read_new_lines()], [["late"], ["three"]], "the writer switched files late");
+        assert_eq!(
+            [tail.read_new_lines(), tail.read_new_lines()],
+            [["late"], ["three"]],
+            "the writer switched files late"
+        );
         std::fs::write(&path, "4\n").unwrap();
         assert_eq!(tail.read_new_lines(), ["4"], "emptied");
         assert!(tail.read_new_lines().is_empty());
@@ -197,7 +228,8 @@ mod tests {
         let hub = EventHub::open(dir.path(), Arc::default());
         let (tx, mut rx) = mpsc::channel(1);
         hub.push(pb::Event::default());
-        let reader = tokio::spawn(stream_events(hub.clone(), pb::EventsRequest { follow: true, ..Default::default() }, tx));
+        let reader =
+            tokio::spawn(stream_events(hub.clone(), pb::EventsRequest { follow: true, ..Default::default() }, tx));
         assert_eq!(rx.recv().await.unwrap().unwrap().seq, 1, "it has subscribed");
         let pushed = crate::resource_limits::EVENT_LAG_MAX as u64 + 100;
         for _ in 0..pushed {

@@ -1,5 +1,5 @@
-//! Checks whether the installed cluster program can read the data of this node. The running cluster daemon is only ended after this check:
-//! an older program would refuse newer data, and the node could store nothing.
+//! Checks whether the installed cluster program can read the data of this node. The running cluster daemon is only
+//! ended after this check: an older program would refuse newer data, and the node could store nothing.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,8 +24,11 @@ impl ControlState {
     pub(super) async fn check_data_compat(&self, op_kind: OpKind, patterns: &[String]) -> Result<(), Refusal> {
         let is_selected = |name: &str| patterns.is_empty() || patterns.iter().any(|n| names::matches_instance(n, name));
         let snapshot = self.snapshot.borrow().clone();
-        let mut running = snapshot.instances.iter().filter(|i| i.name.daemon == Daemon::Cluster && i.state == State::Ready);
-        let Some(cluster) = running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(&i.name.to_string())) else {
+        let mut running =
+            snapshot.instances.iter().filter(|i| i.name.daemon == Daemon::Cluster && i.state == State::Ready);
+        let Some(cluster) =
+            running.find(|i| matches!(op_kind, OpKind::Roll | OpKind::Restart) && is_selected(&i.name.to_string()))
+        else {
             return Ok(());
         };
         let program = self.config.program_path(Daemon::Cluster);
@@ -37,8 +40,9 @@ impl ControlState {
         match data_feature_level(self.config.socket_paths(cluster.name, cluster.generation).1).await {
             Some(used) if supported < used => {
                 let text = format!(
-                    "{} cannot read the data of this node: it knows features up to {supported}, and the data use {used}. Nothing was ended. Install the newer \
-                     programs again; the way back is a backup that is older than the upgrade",
+                    "{} cannot read the data of this node: it knows features up to {supported}, and the data use \
+                     {used}. Nothing was ended. Install the newer programs again; the way back is a backup that is \
+                     older than the upgrade",
                     program.display()
                 );
                 Err(Refusal::new(Exit::Usage, text))
@@ -67,6 +71,9 @@ async fn program_feature_level(program: &Path) -> Option<u32> {
 
 async fn query_program(program: &Path, flag: &str) -> Option<String> {
     let output =
-        timeout(PROGRAM_QUERY_TIMEOUT, Command::new(program).arg(flag).env_clear().kill_on_drop(true).output()).await.ok()?.ok()?;
+        timeout(PROGRAM_QUERY_TIMEOUT, Command::new(program).arg(flag).env_clear().kill_on_drop(true).output())
+            .await
+            .ok()?
+            .ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
 }

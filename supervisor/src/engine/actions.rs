@@ -50,7 +50,8 @@ impl Engine {
             Action::Quiesce { op, deadline } => self.children.quiesce(op, deadline),
             Action::OpText { op, instance, text } => self.on_op_text(op, instance, text),
             Action::OpEnd(op, end) => {
-                // Publish the status first, so that it is up to date when the caller learns that the operation has ended.
+                // Publish the status first, so that it is up to date when the caller learns that the operation has
+                // ended.
                 self.publish();
                 self.on_op_end(op, *end);
             }
@@ -80,17 +81,25 @@ impl Engine {
         if instance.is_none() {
             self.console.print_line(&text);
         }
-        let event = pb::OpEvent { op, instance: instance.map_or_else(String::new, |n| n.to_string()), text, ..Default::default() };
+        let event = pb::OpEvent {
+            op,
+            instance: instance.map_or_else(String::new, |n| n.to_string()),
+            text,
+            ..Default::default()
+        };
         self.operations.publish(op, event);
     }
 
-    /// Last log lines of one failed instance of each daemon. If there are several daemons, each line begins with its instance.
+    /// Last log lines of one failed instance of each daemon. If there are several daemons, each line begins with its
+    /// instance.
     fn log_tails(&self, failed: &[InstanceName]) -> Vec<String> {
         let mut daemons = BTreeSet::new();
         let shown: Vec<InstanceName> = failed.iter().filter(|name| daemons.insert(name.daemon)).copied().collect();
         let tail = |name: &InstanceName| {
             let prefix = if failed.len() > 1 { format!("{name}: ") } else { String::new() };
-            logs::tail(&self.config.log_path(*name), self.children.log_start(*name)).into_iter().map(move |line| format!("{prefix}{line}"))
+            logs::tail(&self.config.log_path(*name), self.children.log_start(*name))
+                .into_iter()
+                .map(move |line| format!("{prefix}{line}"))
         };
         shown.iter().flat_map(tail).collect()
     }
@@ -105,8 +114,16 @@ impl Engine {
         }
         let kind = request.as_ref().map_or("operation", |r| r.kind.name());
         let text = format!("operation {op}: {kind} ended with {}: {}", result.code(), result.message);
-        self.record_event(None, "operation", request.as_ref().map_or(EventCause::Supervisor, |r| EventCause::for_op(r.kind)), None, text);
-        if let Some(timing) = result.timing.as_ref().filter(|_| request.as_ref().is_some_and(crate::table::Request::is_whole_node)) {
+        self.record_event(
+            None,
+            "operation",
+            request.as_ref().map_or(EventCause::Supervisor, |r| EventCause::for_op(r.kind)),
+            None,
+            text,
+        );
+        if let Some(timing) =
+            result.timing.as_ref().filter(|_| request.as_ref().is_some_and(crate::table::Request::is_whole_node))
+        {
             self.start_history.add(timing.clone());
         }
         let log_tail = self.log_tails(&result.failed);
@@ -116,7 +133,12 @@ impl Engine {
         self.console.print_op_end(&result, &self.addresses());
         self.operations.publish(
             op,
-            pb::OpEvent { op, text: result.message.clone(), end: Some(pb::op_event::End::Done(result)), ..Default::default() },
+            pb::OpEvent {
+                op,
+                text: result.message.clone(),
+                end: Some(pb::op_event::End::Done(result)),
+                ..Default::default()
+            },
         );
         if self.first_start.as_ref().is_some_and(|first_start| first_start.is_current_op(op)) {
             match exit {

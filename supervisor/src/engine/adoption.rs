@@ -31,7 +31,11 @@ impl Engine {
         if child_count > 0 {
             self.published.hold();
         }
-        let adopted = self.table.instances().filter(|i| i.process.as_ref().is_some_and(|p| p.adopted && !p.dies_with_parent)).count();
+        let adopted = self
+            .table
+            .instances()
+            .filter(|i| i.process.as_ref().is_some_and(|p| p.adopted && !p.dies_with_parent))
+            .count();
         if adopted > 0 {
             self.counters.adopted.inc_by(adopted as u64);
             self.console.print_line(&format!("adopted {adopted} processes of an earlier supervisor"));
@@ -39,8 +43,10 @@ impl Engine {
         self.ports.store_in_systemd(&mut self.notifier);
         let daemon_only = self.ports.listeners().daemon_only_labels();
         if !daemon_only.is_empty() {
-            self.console
-                .print_line(&format!("warning: {} cannot be copied from the daemon, bound again when it ends", daemon_only.join(", ")));
+            self.console.print_line(&format!(
+                "warning: {} cannot be copied from the daemon, bound again when it ends",
+                daemon_only.join(", ")
+            ));
         }
         if let Some(unfinished_op) = unfinished_op {
             self.first_start = None;
@@ -58,8 +64,9 @@ impl Engine {
     fn adopt_process(&mut self, watched: WatchedProcess) {
         let (name, generation) = (watched.marker.name, watched.marker.generation);
         let process = self.table.instances().find(|i| i.name == name).and_then(|i| i.process.as_ref());
-        let (was_up, activated, admitted) =
-            process.map_or((false, false, false), |p| (p.times.first_response.is_some(), p.times.activate.is_some(), p.admitted));
+        let (was_up, activated, admitted) = process.map_or((false, false, false), |p| {
+            (p.times.first_response.is_some(), p.times.activate.is_some(), p.admitted)
+        });
         self.children.restore_limits(&self.config, name);
         self.watch_child(watched, was_up);
         // The earlier supervisor may have died before the daemon received this call. A repeated call changes nothing.
@@ -69,8 +76,8 @@ impl Engine {
         if admitted {
             self.children.admit(name, generation);
         }
-        // Probe now, so that a daemon that hangs is found at once and not at its next liveness check. A daemon that has never answered is
-        // covered by its start timeout.
+        // Probe now, so that a daemon that hangs is found at once and not at its next liveness check. A daemon that has
+        // never answered is covered by its start timeout.
         if was_up {
             self.children.probe(name, generation);
         }
@@ -84,7 +91,8 @@ impl Engine {
 
     /// Request for the first start: the whole node, or the instances that the earlier supervisor wanted.
     pub(super) fn start_request(&self) -> Request {
-        let wanted: Vec<String> = self.table.instances().filter(|i| self.table.is_wanted(i.name)).map(|i| i.name.to_string()).collect();
+        let wanted: Vec<String> =
+            self.table.instances().filter(|i| self.table.is_wanted(i.name)).map(|i| i.name.to_string()).collect();
         let is_whole_node = wanted.is_empty() || wanted.len() == self.table.instances().count();
         Request::new(OpKind::Start, if is_whole_node { Vec::new() } else { wanted })
     }

@@ -1,5 +1,5 @@
-//! Runs work that may wait for a disk, without blocking the engine or its callers. It does not use tokio's `spawn_blocking`, which panics
-//! when no more threads can be created, and a panic would end the supervisor.
+//! Runs work that may wait for a disk, without blocking the engine or its callers. It does not use tokio's
+//! `spawn_blocking`, which panics when no more threads can be created, and a panic would end the supervisor.
 
 use std::future::pending;
 use std::sync::mpsc::sync_channel;

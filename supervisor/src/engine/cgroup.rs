@@ -1,8 +1,8 @@
-//! Control groups (v2). Each instance has its own group, called its *leaf*. A leaf lists all processes of the instance, kills them with one
-//! write, and limits memory, processes and CPU.
+//! Control groups (v2). Each instance has its own group, called its *leaf*. A leaf lists all processes of the instance,
+//! kills them with one write, and limits memory, processes and CPU.
 //!
-//! They are used if systemd delegates a subtree to the supervisor (`Delegate=`), or if `supervisor.cgroup` names one. Otherwise the
-//! supervisor tracks process groups and orphans ([`crate::engine::process`]), and the status says so.
+//! They are used if systemd delegates a subtree to the supervisor (`Delegate=`), or if `supervisor.cgroup` names one.
+//! Otherwise the supervisor tracks process groups and orphans ([`crate::engine::process`]), and the status says so.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -79,9 +79,11 @@ impl Cgroups {
         }
         let vacated = if *mode == CgroupMode::Auto { delegation::vacate(&base) } else { Ok(()) };
         if let Err(err) = &vacated {
-            tracing::warn!(%err, group = %base.display(), "we cannot leave the delegated group: its leaves get no limits");
+            tracing::warn!(%err, group = %base.display(),
+                "we cannot leave the delegated group: its leaves get no limits");
         }
-        let (available, enabled_before) = (read_words(&base.join("cgroup.controllers")), read_words(&base.join("cgroup.subtree_control")));
+        let (available, enabled_before) =
+            (read_words(&base.join("cgroup.controllers")), read_words(&base.join("cgroup.subtree_control")));
         let mut controllers = Vec::new();
         for name in CONTROLLERS.iter().filter(|c| vacated.is_ok() && available.iter().any(|o| o == *c)) {
             match fs::write(base.join("cgroup.subtree_control"), format!("+{name}")) {
@@ -93,11 +95,13 @@ impl Cgroups {
         Ok(Self { base, controllers, limits_were_reset })
     }
 
-    /// Folder that [`Self::open`] would use, and the controllers available there. The folder need not exist. Changes nothing.
+    /// Folder that [`Self::open`] would use, and the controllers available there. The folder need not exist. Changes
+    /// nothing.
     pub fn probe(mode: &CgroupMode) -> Result<(PathBuf, Vec<String>), String> {
         let base = mode.base_dir()?;
         let existing = base.ancestors().find(|p| p.exists()).unwrap_or(&base);
-        let is_writable = rustix::fs::access(existing, rustix::fs::Access::WRITE_OK).is_ok() && existing.join("cgroup.procs").exists();
+        let is_writable = rustix::fs::access(existing, rustix::fs::Access::WRITE_OK).is_ok()
+            && existing.join("cgroup.procs").exists();
         if !is_writable {
             return Err(format!("{} cannot be written by us", base.display()));
         }
@@ -126,10 +130,11 @@ impl Cgroups {
         mode.base_dir().map_or_else(|_| Vec::new(), |dir| leaves(&dir))
     }
 
-    /// Creates an empty leaf with these limits. Returns its `cgroup.procs`: a process that writes `0` to it moves into the leaf.
+    /// Creates an empty leaf with these limits. Returns its `cgroup.procs`: a process that writes `0` to it moves into
+    /// the leaf.
     ///
-    /// If processes from the previous start are still in the leaf, kills them and fails, so that a later attempt succeeds. Also fails if
-    /// the kernel refuses. Limits whose controller is not available are ignored.
+    /// If processes from the previous start are still in the leaf, kills them and fails, so that a later attempt
+    /// succeeds. Also fails if the kernel refuses. Limits whose controller is not available are ignored.
     pub fn create_leaf(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<File> {
         // Create the leaf anew, so that its counters start at 0 for each new process.
         if let Err(busy) = leaf.remove() {
@@ -141,7 +146,8 @@ impl Cgroups {
         OpenOptions::new().write(true).open(leaf.dir.join("cgroup.procs"))
     }
 
-    /// Sets the limits of an existing leaf again, if they were lost because the controllers were disabled in the meantime.
+    /// Sets the limits of an existing leaf again, if they were lost because the controllers were disabled in the
+    /// meantime.
     pub fn restore_limits(&self, leaf: &Leaf, limits: &DaemonPolicy) -> io::Result<()> {
         if self.limits_were_reset { self.apply_limits(leaf, limits) } else { Ok(()) }
     }
@@ -154,7 +160,9 @@ impl Cgroups {
             settings.push(("memory.oom.group", "1".into()));
         }
         settings.extend(limits.pids_max.filter(|_| has_controller("pids")).map(|max| ("pids.max", max.to_string())));
-        settings.extend(limits.cpu_weight.filter(|_| has_controller("cpu")).map(|weight| ("cpu.weight", weight.to_string())));
+        settings.extend(
+            limits.cpu_weight.filter(|_| has_controller("cpu")).map(|weight| ("cpu.weight", weight.to_string())),
+        );
         settings.into_iter().try_for_each(|(file, value)| fs::write(leaf.dir.join(file), value))
     }
 }
@@ -192,7 +200,8 @@ impl Leaf {
         fs::write(self.dir.join("cgroup.kill"), "1")
     }
 
-    /// Kills all processes in the leaf, waits a moment until they have ended, and removes the leaf. Returns whether there were any.
+    /// Kills all processes in the leaf, waits a moment until they have ended, and removes the leaf. Returns whether
+    /// there were any.
     ///
     /// # Errors
     /// The kernel refuses, or a process does not end.
@@ -243,14 +252,20 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let error = Cgroups::open(&CgroupMode::Dir(dir.path().into())).unwrap_err();
         assert!(error.contains("is not a group of version 2"), "{error}");
-        assert_eq!((CgroupMode::parse("auto"), CgroupMode::parse("/x")), (CgroupMode::Auto, CgroupMode::Dir("/x".into())));
+        assert_eq!(
+            (CgroupMode::parse("auto"), CgroupMode::parse("/x")),
+            (CgroupMode::Auto, CgroupMode::Dir("/x".into()))
+        );
     }
 
     #[test]
     fn probe_uses_controllers_of_existing_ancestor() {
         let dir = tempfile::tempdir().unwrap();
         let nested = dir.path().join("cgroup wukongim/a");
-        assert!(Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap_err().contains("cannot be written"), "no group");
+        assert!(
+            Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap_err().contains("cannot be written"),
+            "no group"
+        );
         fs::write(dir.path().join("cgroup.procs"), "").unwrap();
         fs::write(dir.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
         let found = Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap();
@@ -262,7 +277,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let leaf = Leaf { dir: dir.path().into() };
         assert_eq!((leaf.oom_kills(), leaf.is_populated()), (0, false));
-        fs::write(dir.path().join("memory.events"), "low 0\nhigh 3\nmax 9\noom 2\noom_kill 4\noom_group_kill 1\n").unwrap();
+        fs::write(dir.path().join("memory.events"), "low 0\nhigh 3\nmax 9\noom 2\noom_kill 4\noom_group_kill 1\n")
+            .unwrap();
         fs::write(dir.path().join("cgroup.events"), "populated 1\nfrozen 0\n").unwrap();
         assert_eq!((leaf.oom_kills(), leaf.is_populated()), (4, true));
     }

@@ -46,7 +46,8 @@ struct Child {
 #[derive(Debug)]
 pub(super) struct Children {
     by_name: BTreeMap<InstanceName, Child>,
-    /// For each instance, the log position at which the lines of its last process begin. `None`: they are in another log file.
+    /// For each instance, the log position at which the lines of its last process begin. `None`: they are in another
+    /// log file.
     log_starts: BTreeMap<InstanceName, Option<LogPosition>>,
     engine_tx: mpsc::Sender<Msg>,
     /// Policies of the liveness checks, by daemon.
@@ -91,8 +92,11 @@ impl Children {
         let process = process.with_cgroup(leaf);
         let mut tasks = JoinSet::new();
         tasks.spawn(health::watch_readiness(channel.clone(), marker.identity(), event_tx.clone(), pid, was_up));
-        let schedule =
-            LivenessSchedule { clock_origin: self.clock_origin.into(), daemon: name.daemon, policies: self.liveness.subscribe() };
+        let schedule = LivenessSchedule {
+            clock_origin: self.clock_origin.into(),
+            daemon: name.daemon,
+            policies: self.liveness.subscribe(),
+        };
         tasks.spawn(health::run_liveness_checks(channel.clone(), event_tx, pid, schedule, self.counters.clone()));
         tasks.spawn(watch_exit(process.clone(), self.engine_tx.clone(), name, generation));
         self.by_name.insert(name, Child { generation, process, start_time, channel, tasks, exited_at: None });
@@ -128,12 +132,23 @@ impl Children {
     }
 
     pub(super) fn probe(&mut self, name: InstanceName, generation: u64) {
-        self.call(name, generation, |child, event_tx| health::probe(child.channel.clone(), event_tx, child.process.pid()));
+        self.call(name, generation, |child, event_tx| {
+            health::probe(child.channel.clone(), event_tx, child.process.pid())
+        });
     }
 
-    /// Runs a new program inside the process. `config_fingerprint`: fingerprint of the configuration that the new program gets.
-    pub(super) fn reexec(&mut self, name: InstanceName, generation: u64, request: ReexecRequest, config_fingerprint: u64) {
-        self.call(name, generation, |child, event_tx| daemon_calls::reexec(child.channel.clone(), request, config_fingerprint, event_tx));
+    /// Runs a new program inside the process. `config_fingerprint`: fingerprint of the configuration that the new
+    /// program gets.
+    pub(super) fn reexec(
+        &mut self,
+        name: InstanceName,
+        generation: u64,
+        request: ReexecRequest,
+        config_fingerprint: u64,
+    ) {
+        self.call(name, generation, |child, event_tx| {
+            daemon_calls::reexec(child.channel.clone(), request, config_fingerprint, event_tx)
+        });
     }
 
     /// Makes all processes of these daemons read their certificate again.
@@ -170,9 +185,15 @@ impl Children {
         self.by_name.get(&name).map(|child| child.process.send_raw_signal(signal))
     }
 
-    /// Handles the end of a process, and kills those that it left behind. The instance can only be started again when all of them are gone.
-    /// `is_known` returns whether the engine itself started a process. Returns the event for the table, if there is a new one.
-    pub(super) fn handle_exit(&mut self, name: InstanceName, generation: u64, is_known: impl Fn(u32) -> bool) -> Option<ProcessEvent> {
+    /// Handles the end of a process, and kills those that it left behind. The instance can only be started again when
+    /// all of them are gone. `is_known` returns whether the engine itself started a process. Returns the event for the
+    /// table, if there is a new one.
+    pub(super) fn handle_exit(
+        &mut self,
+        name: InstanceName,
+        generation: u64,
+        is_known: impl Fn(u32) -> bool,
+    ) -> Option<ProcessEvent> {
         let engine_tx = self.engine_tx.clone();
         let child = self.get(name, generation)?;
         let leftovers = child.process.kill_leftovers(|| orphans::unknown_children(is_known));
@@ -214,11 +235,15 @@ impl Children {
 
     /// Generations whose process was stopped by a signal.
     pub(super) fn stopped_by_signal(&self) -> Vec<(InstanceName, u64)> {
-        self.by_name.iter().filter(|(_, child)| child.process.was_stopped()).map(|(name, child)| (*name, child.generation)).collect()
+        self.by_name
+            .iter()
+            .filter(|(_, child)| child.process.was_stopped())
+            .map(|(name, child)| (*name, child.generation))
+            .collect()
     }
 
-    /// Reads the start times of new processes. This is slow, so do not call it between two spawns. It also works for a process that has
-    /// ended, because that process is not reaped yet.
+    /// Reads the start times of new processes. This is slow, so do not call it between two spawns. It also works for a
+    /// process that has ended, because that process is not reaped yet.
     pub(super) fn read_start_times(&mut self) {
         for child in self.by_name.values_mut().filter(|child| child.start_time == 0) {
             child.start_time = proc::stat(child.process.pid()).map_or(0, |stat| stat.starttime);
@@ -235,7 +260,8 @@ impl Children {
         self.log_starts.insert(name, position);
     }
 
-    /// Position in the log at which the lines of the last generation begin. If the position is not known, returns the start of the log.
+    /// Position in the log at which the lines of the last generation begin. If the position is not known, returns the
+    /// start of the log.
     pub(super) fn log_start(&self, name: InstanceName) -> Option<LogPosition> {
         self.log_starts.get(&name).copied().unwrap_or(Some(LogPosition::default()))
     }
@@ -253,13 +279,15 @@ impl Children {
         }
     }
 
-    /// Kills processes that dead daemons left in their control groups, and returns these daemons. Such a process may have removed the marker
-    /// from its environment, and then the control group is the only place to find it.
+    /// Kills processes that dead daemons left in their control groups, and returns these daemons. Such a process may
+    /// have removed the marker from its environment, and then the control group is the only place to find it.
     pub(super) fn clear_stale_cgroups(&self) -> Vec<InstanceName> {
         let leaves = self.cgroups.iter().flat_map(Cgroups::leaves).filter(|(name, _)| !self.by_name.contains_key(name));
         let emptied = leaves.filter(|(name, leaf)| {
             let emptied = leaf.kill_and_remove();
-            emptied.inspect_err(|err| tracing::error!(%name, %err, "control group of a dead daemon not emptied")).unwrap_or(false)
+            emptied
+                .inspect_err(|err| tracing::error!(%name, %err, "control group of a dead daemon not emptied"))
+                .unwrap_or(false)
         });
         emptied.map(|(name, _)| name).collect()
     }

@@ -28,7 +28,8 @@ pub enum InstanceCommand {
     Unhold,
     /// Reset its crash history.
     Reset,
-    /// Send a signal. After SIGKILL, the instance is restarted after this time. `None`: after the same delay as for a crash.
+    /// Send a signal. After SIGKILL, the instance is restarted after this time. `None`: after the same delay as for a
+    /// crash.
     Signal(i32, Option<Duration>),
 }
 
@@ -47,7 +48,11 @@ pub struct Explanation {
 
 impl Engine {
     /// Starts or joins an operation. Returns its events until its end, or a refusal.
-    pub(crate) fn begin_and_subscribe(&mut self, request: Request, actor: &Actor) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
+    pub(crate) fn begin_and_subscribe(
+        &mut self,
+        request: Request,
+        actor: &Actor,
+    ) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
         let cancel_on_disconnect = request.params.cancel_on_disconnect;
         self.begin_op_as(request, Some(actor)).and_then(|id| self.subscribe_op(id, cancel_on_disconnect))
     }
@@ -63,7 +68,13 @@ impl Engine {
     pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, Refusal> {
         let result = self.table.cancel(self.now(), op, &actor.to_string());
         if let Ok(text) = &result {
-            self.record_event(Some(actor), "command", EventCause::Command, None, format!("operation {op} cancelled: {text}"));
+            self.record_event(
+                Some(actor),
+                "command",
+                EventCause::Command,
+                None,
+                format!("operation {op} cancelled: {text}"),
+            );
         }
         result
     }
@@ -80,9 +91,15 @@ impl Engine {
     }
 
     /// Past and future events of an operation.
-    pub(crate) fn subscribe_op(&mut self, op: u64, cancel_on_disconnect: bool) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
-        let (tx, rx) =
-            self.operations.subscribe(op).ok_or_else(|| Refusal::new(Exit::NotFound, format!("operation {op} is not known (any more)")))?;
+    pub(crate) fn subscribe_op(
+        &mut self,
+        op: u64,
+        cancel_on_disconnect: bool,
+    ) -> Result<mpsc::Receiver<pb::OpEvent>, Refusal> {
+        let (tx, rx) = self
+            .operations
+            .subscribe(op)
+            .ok_or_else(|| Refusal::new(Exit::NotFound, format!("operation {op} is not known (any more)")))?;
         if cancel_on_disconnect {
             self.tasks.spawn(async move {
                 tx.closed().await;
@@ -95,7 +112,13 @@ impl Engine {
     /// Cancels an operation whose caller has disconnected (`--cancel-on-disconnect`).
     pub(super) fn on_caller_disconnect(&mut self, op: u64) {
         if let Ok(text) = self.table.cancel(self.now(), op, "the end of its caller") {
-            self.record_event(None, "command", EventCause::Command, None, format!("operation {op} cancelled, its caller has left: {text}"));
+            self.record_event(
+                None,
+                "command",
+                EventCause::Command,
+                None,
+                format!("operation {op} cancelled, its caller has left: {text}"),
+            );
         }
     }
 
@@ -133,13 +156,24 @@ impl Engine {
                 _ => request.params.names.join(", "),
             };
             let cause = EventCause::for_op(request.kind);
-            self.record_event(actor, "operation", cause, None, format!("operation {id}: {} {targets}", request.kind.name()));
+            self.record_event(
+                actor,
+                "operation",
+                cause,
+                None,
+                format!("operation {id}: {} {targets}", request.kind.name()),
+            );
         }
         Ok(id)
     }
 
     /// Holds, resets or signals instances. Returns a sentence that says what was done.
-    pub(crate) fn run_instance_command(&mut self, command: InstanceCommand, names: &[String], actor: &Actor) -> Result<String, Refusal> {
+    pub(crate) fn run_instance_command(
+        &mut self,
+        command: InstanceCommand,
+        names: &[String],
+        actor: &Actor,
+    ) -> Result<String, Refusal> {
         let (affected, verb) = match command {
             InstanceCommand::Hold => (self.table.hold(names)?, "held"),
             InstanceCommand::Unhold => (self.table.unhold(names)?, "no longer held"),
@@ -167,7 +201,8 @@ impl Engine {
         sent_signal: SentSignal,
         restart_delay: Option<Duration>,
     ) -> Result<Vec<InstanceName>, Refusal> {
-        let (found, restart_delay) = (self.table.resolve(names)?, restart_delay.filter(|_| sent_signal.signal == SIGKILL));
+        let (found, restart_delay) =
+            (self.table.resolve(names)?, restart_delay.filter(|_| sent_signal.signal == SIGKILL));
         if restart_delay.is_some() {
             self.table.check_restartable(&found)?;
         }
@@ -181,7 +216,11 @@ impl Engine {
             }
             signalled.push(name);
         }
-        if signalled.is_empty() { Err(Refusal::new(Exit::NotRunning, "none of them has a process")) } else { Ok(signalled) }
+        if signalled.is_empty() {
+            Err(Refusal::new(Exit::NotRunning, "none of them has a process"))
+        } else {
+            Ok(signalled)
+        }
     }
 
     /// Explains the state of an instance. `None`: it does not exist.

@@ -1,6 +1,8 @@
-//! The supervisor's own two sockets. They are created at the start, and again if the runtime folder was cleaned (`docs/faults.md`, row 50).
+//! The supervisor's own two sockets. They are created at the start, and again if the runtime folder was cleaned
+//! (`docs/faults.md`, row 50).
 //!
-//! Open connections survive the loss of the path. The sockets of running daemons are only created again when these daemons restart.
+//! Open connections survive the loss of the path. The sockets of running daemons are only created again when these
+//! daemons restart.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -38,12 +40,13 @@ impl SocketKind {
         })
     }
 
-    /// Creates the socket and replaces an existing file. If other users have a role, they may connect to the control socket. Their
-    /// credentials decide what they may do, not the mode of the file.
+    /// Creates the socket and replaces an existing file. If other users have a role, they may connect to the control
+    /// socket. Their credentials decide what they may do, not the mode of the file.
     pub fn bind(self, config: &Config) -> io::Result<StdListener> {
         let (path, allow_others) = (self.path(config), self == Self::Control && config.roles.has_groups());
         if allow_others {
-            // Other users need access to the folder of the control socket. The folders of the other sockets stay closed.
+            // Other users need access to the folder of the control socket. The folders of the other sockets stay
+            // closed.
             fs::set_permissions(&config.runtime_dir, Permissions::from_mode(0o711))?;
         }
         ignore_not_found(fs::remove_file(&path))?;
@@ -74,21 +77,24 @@ pub fn connections(
 ) -> io::Result<impl Stream<Item = UnixStream>> {
     let mut recheck = interval(SOCKET_CHECK_INTERVAL);
     recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    Ok(stream::unfold(Acceptor { kind, listener: register(listener)?, recheck, config, commands }, |mut acceptor| async move {
-        loop {
-            // Both branches are cancel-safe: an accept and a tick.
-            tokio::select! {
-                accepted = acceptor.listener.accept() => match accepted {
-                    Ok((stream, _)) => return Some((stream, acceptor)),
-                    Err(err) => {
-                        tracing::warn!(%err, "accept failed");
-                        tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
-                    }
-                },
-                _ = acceptor.recheck.tick() => acceptor.recheck(),
+    Ok(stream::unfold(
+        Acceptor { kind, listener: register(listener)?, recheck, config, commands },
+        |mut acceptor| async move {
+            loop {
+                // Both branches are cancel-safe: an accept and a tick.
+                tokio::select! {
+                    accepted = acceptor.listener.accept() => match accepted {
+                        Ok((stream, _)) => return Some((stream, acceptor)),
+                        Err(err) => {
+                            tracing::warn!(%err, "accept failed");
+                            tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
+                        }
+                    },
+                    _ = acceptor.recheck.tick() => acceptor.recheck(),
+                }
             }
-        }
-    }))
+        },
+    ))
 }
 
 fn register(listener: StdListener) -> io::Result<UnixListener> {
@@ -102,7 +108,9 @@ impl Acceptor {
         if path.exists() {
             return;
         }
-        let result = NodeDirs::create_folders(&self.config.runtime_dir).map_err(io::Error::other).and_then(|()| kind.bind(&self.config));
+        let result = NodeDirs::create_folders(&self.config.runtime_dir)
+            .map_err(io::Error::other)
+            .and_then(|()| kind.bind(&self.config));
         match result.and_then(|l| Ok((OwnedFd::from(l.try_clone()?), register(l)?))) {
             Ok((copy, listener)) => {
                 tracing::warn!(path = %path.display(), "socket was removed, made again");

@@ -13,8 +13,11 @@ impl Engine {
     pub(super) fn report_crash_loop(&mut self, name: InstanceName, cause: &Cause) {
         self.counters.record_crash_loop(name.daemon);
         let window = CRASH_LOOP_WINDOW.as_secs();
-        let last_cause = self.table.instances().find(|i| i.name == name).map_or_else(|| cause.to_string(), |i| i.cause_text(cause));
-        let text = format!("crash loop: {CRASH_LOOP_COUNT} crashes within {window} s, the last one: {last_cause}; it is tried again");
+        let last_cause =
+            self.table.instances().find(|i| i.name == name).map_or_else(|| cause.to_string(), |i| i.cause_text(cause));
+        let text = format!(
+            "crash loop: {CRASH_LOOP_COUNT} crashes within {window} s, the last one: {last_cause}; it is tried again"
+        );
         tracing::error!(%name, text, "instance");
         self.record_event(None, KIND_CRASH_LOOP, events::EventCause::for_crash(cause), Some(name), text);
     }
@@ -27,7 +30,10 @@ impl Engine {
         self.shutdown.escalate();
         self.first_start = None;
         self.notifier.notify_stopping();
-        let text = format!("the crash loop of {name} has lasted for supervisor.daemons.{}.escalateAfter: the node ends", name.daemon);
+        let text = format!(
+            "the crash loop of {name} has lasted for supervisor.daemons.{}.escalateAfter: the node ends",
+            name.daemon
+        );
         self.console.print_error(&text);
         self.record_event(None, KIND_CRASH_LOOP, events::EventCause::Stop, Some(name), text);
         if let Err(refusal) = self.begin_op(Request::new(OpKind::Stop, Vec::new())) {

@@ -8,15 +8,16 @@ use tonic::transport::Channel;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::lifecycle::v1::{
-    ActivateReply, ActivateRequest, AdmitRequest, MetricsRequest, ReexecReply, ReexecRequest, RereadRequest, WaitsRequest,
+    ActivateReply, ActivateRequest, AdmitRequest, MetricsRequest, ReexecReply, ReexecRequest, RereadRequest,
+    WaitsRequest,
 };
 
 use crate::engine::ProcessEventSender;
 use crate::resource_limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_TIMEOUT};
 use crate::table::{ProcessEvent, ReexecOutcome};
 
-/// Tells the daemon that the daemons it requires are Ready, and retries until it answers. Then keeps reporting what its start waits for
-/// outside this machine. The owner drops this task when the process ends.
+/// Tells the daemon that the daemons it requires are Ready, and retries until it answers. Then keeps reporting what its
+/// start waits for outside this machine. The owner drops this task when the process ends.
 pub(crate) async fn activate(channel: Channel, event_tx: ProcessEventSender) {
     // The first response may take as long as the daemon needs to start. The start timeout limits that.
     let capabilities = activate_with_retry(channel.clone()).await;
@@ -40,16 +41,23 @@ pub(crate) async fn activate(channel: Channel, event_tx: ProcessEventSender) {
     }
 }
 
-/// Re-executes the daemon inside its process, which keeps the clients, and reports the result. The owner drops this task when the
-/// process ends.
-pub(crate) async fn reexec(channel: Channel, request: ReexecRequest, config_fingerprint: u64, event_tx: ProcessEventSender) {
+/// Re-executes the daemon inside its process, which keeps the clients, and reports the result. The owner drops this
+/// task when the process ends.
+pub(crate) async fn reexec(
+    channel: Channel,
+    request: ReexecRequest,
+    config_fingerprint: u64,
+    event_tx: ProcessEventSender,
+) {
     let (reexec_id, mut client) = (request.number, LifecycleClient::new(channel.clone()));
     let outcome = match timeout(REEXEC_TIMEOUT, client.reexec(request)).await {
         Ok(Ok(reply)) => match reply.into_inner() {
             ReexecReply { why: reason, restart: true } => ReexecOutcome::NeedsRestart(reason),
             ReexecReply { why: reason, restart: false } => ReexecOutcome::Failed(reason),
         },
-        Ok(Err(status)) if status.code() == Code::Unimplemented => ReexecOutcome::NeedsRestart("it does not support an exchange".into()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            ReexecOutcome::NeedsRestart("it does not support an exchange".into())
+        }
         // The connection ends when the program is replaced, so the result comes with the next activation.
         Ok(Err(_)) => match timeout(REEXEC_TIMEOUT, activate_with_retry(channel)).await {
             Ok(reply) => {
@@ -93,7 +101,8 @@ pub(crate) async fn admit(channel: Channel) {
     }
 }
 
-/// Makes the daemon read its certificate again at once. Without this call, the daemon would notice a new certificate a little later.
+/// Makes the daemon read its certificate again at once. Without this call, the daemon would notice a new certificate a
+/// little later.
 pub(crate) async fn reload_certificate(channel: Channel) {
     if !matches!(timeout(CALL_TIMEOUT, AdminClient::new(channel).reread(RereadRequest {})).await, Ok(Ok(_))) {
         tracing::info!("a daemon does not read its certificate at once");

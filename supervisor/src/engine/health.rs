@@ -32,9 +32,15 @@ const LIVE_SERVICE: &str = "wk.live";
 pub(crate) const DIAL_OPTIONS: DialOptions =
     DialOptions { keep_alive: Some((Duration::from_secs(5), Duration::from_secs(5))), response_timeout: None };
 
-/// Watches `wk.ready` while the process lives. `was_up`: the process has answered before, so silence counts as a lost connection, unless a
-/// debugger has paused it. Never returns; the owner drops this task when the process has ended.
-pub(crate) async fn watch_readiness(channel: Channel, identity: String, event_tx: ProcessEventSender, pid: u32, mut was_up: bool) {
+/// Watches `wk.ready` while the process lives. `was_up`: the process has answered before, so silence counts as a lost
+/// connection, unless a debugger has paused it. Never returns; the owner drops this task when the process has ended.
+pub(crate) async fn watch_readiness(
+    channel: Channel,
+    identity: String,
+    event_tx: ProcessEventSender,
+    pid: u32,
+    mut was_up: bool,
+) {
     let mut lost_since: Option<Instant> = None;
     loop {
         if let Some(mismatch) = watch_once(&channel, &identity, &event_tx, &mut was_up, &mut lost_since).await {
@@ -56,7 +62,8 @@ pub(crate) async fn watch_readiness(channel: Channel, identity: String, event_tx
     }
 }
 
-/// Follows one stream until the connection or the stream ends. If another process answered, returns a text that names it.
+/// Follows one stream until the connection or the stream ends. If another process answered, returns a text that names
+/// it.
 async fn watch_once(
     channel: &Channel,
     identity: &str,
@@ -66,9 +73,10 @@ async fn watch_once(
 ) -> Option<String> {
     let mut client = HealthClient::new(channel.clone());
     let request = HealthCheckRequest { service: READY_SERVICE.into() };
-    let response = if *was_up { timeout(HEALTH_GRACE, client.watch(request)).await.ok()? } else { client.watch(request).await };
-    // Retry after NOT_FOUND. A daemon that has not registered its services yet ends the call with it, although the health protocol says
-    // otherwise.
+    let response =
+        if *was_up { timeout(HEALTH_GRACE, client.watch(request)).await.ok()? } else { client.watch(request).await };
+    // Retry after NOT_FOUND. A daemon that has not registered its services yet ends the call with it, although the
+    // health protocol says otherwise.
     let response = response.ok()?;
     let responder = response.metadata().get(INSTANCE_HEADER).and_then(|v| v.to_str().ok()).unwrap_or("nobody");
     if responder != identity {
@@ -87,8 +95,8 @@ async fn watch_once(
     None
 }
 
-/// Times at which a process gets liveness checks. Checks with the same period happen at the same moments, so that an idle supervisor wakes
-/// once for all.
+/// Times at which a process gets liveness checks. Checks with the same period happen at the same moments, so that an
+/// idle supervisor wakes once for all.
 pub(crate) struct LivenessSchedule {
     /// Start of the first period.
     pub(crate) clock_origin: Instant,
@@ -204,7 +212,9 @@ mod tests {
     #[test]
     fn checks_are_aligned_to_the_period() {
         let (clock_origin, period) = (Instant::now(), Duration::from_secs(10));
-        let tick_after = |ms| next_tick_after(clock_origin, clock_origin + Duration::from_millis(ms), period).duration_since(clock_origin);
+        let tick_after = |ms| {
+            next_tick_after(clock_origin, clock_origin + Duration::from_millis(ms), period).duration_since(clock_origin)
+        };
         assert_eq!([tick_after(0), tick_after(3), tick_after(9_999)], [period; 3]);
         assert_eq!([tick_after(10_000), tick_after(10_001)], [period * 2; 2], "strictly after the given time");
     }

@@ -26,7 +26,8 @@ pub struct Listeners {
 
 /// An address cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[error("{}: {} = {} cannot be used: {source}{}", .public_addr.daemon, .public_addr.key, .public_addr.addr, owner_text(.port_owner))]
+#[error("{}: {} = {} cannot be used: {source}{}", .public_addr.daemon, .public_addr.key, .public_addr.addr,
+    owner_text(.port_owner))]
 pub struct BindError {
     pub public_addr: PublicAddr,
     #[source]
@@ -65,17 +66,20 @@ impl Listeners {
         Ok(Self { open })
     }
 
-    /// Applies a changed list of addresses: binds new ones, closes removed ones, and keeps the others open. If one fails, nothing changes.
-    /// A port may get another address, such as 0.0.0.0 instead of 127.0.0.1. The new socket is then bound beside the old one, on which a
-    /// daemon still accepts, and listens after that daemon has ended.
+    /// Applies a changed list of addresses: binds new ones, closes removed ones, and keeps the others open. If one
+    /// fails, nothing changes. A port may get another address, such as 0.0.0.0 instead of 127.0.0.1. The new socket is
+    /// then bound beside the old one, on which a daemon still accepts, and listens after that daemon has ended.
     ///
     /// # Errors
     /// The first address that cannot be used.
     pub fn reconfigure(&mut self, addrs: &[PublicAddr]) -> Result<(), BindError> {
         let is_unchanged = |open: &PublicAddr| addrs.contains(open);
         let added: Vec<PublicAddr> = addrs.iter().filter(|w| self.open.iter().all(|(a, _)| a != *w)).copied().collect();
-        let removed: Vec<&TcpListener> = self.open.iter().filter(|(a, _)| !is_unchanged(a)).filter_map(|(_, l)| l.as_ref()).collect();
-        let on_same_port = |addr: SocketAddr| removed.iter().filter(move |l| l.local_addr().is_ok_and(|old| old.port() == addr.port()));
+        let removed: Vec<&TcpListener> =
+            self.open.iter().filter(|(a, _)| !is_unchanged(a)).filter_map(|(_, l)| l.as_ref()).collect();
+        let on_same_port = |addr: SocketAddr| {
+            removed.iter().filter(move |l| l.local_addr().is_ok_and(|old| old.port() == addr.port()))
+        };
         let bind = |addr| match on_same_port(addr).next() {
             None => bind(addr),
             Some(_) => on_same_port(addr)
@@ -100,7 +104,10 @@ impl Listeners {
 
     /// Calls `visit` with each listener and its name.
     pub fn for_each(&self, mut visit: impl FnMut(&'static str, &TcpListener)) {
-        self.open.iter().filter_map(|(addr, l)| Some((addr.name, l.as_ref()?))).for_each(|(name, listener)| visit(name, listener));
+        self.open
+            .iter()
+            .filter_map(|(addr, l)| Some((addr.name, l.as_ref()?)))
+            .for_each(|(name, listener)| visit(name, listener));
     }
 
     /// Closes the supervisor's copies.
@@ -108,9 +115,9 @@ impl Listeners {
         self.open.clear();
     }
 
-    /// Takes over the listeners of an earlier supervisor. Uses the copy that systemd kept, or calls `copy` to duplicate the socket from the
-    /// daemon's process by its inode. If both fail, binds the address again, unless `is_daemon_running` says that the daemon is still running. In that
-    /// case only the daemon has the socket.
+    /// Takes over the listeners of an earlier supervisor. Uses the copy that systemd kept, or calls `copy` to duplicate
+    /// the socket from the daemon's process by its inode. If both fail, binds the address again, unless
+    /// `is_daemon_running` says that the daemon is still running. In that case only the daemon has the socket.
     #[must_use]
     pub fn recover(
         addrs: &[PublicAddr],
@@ -124,10 +131,12 @@ impl Listeners {
         }
         let mut recover_one = |addr: &PublicAddr| {
             let record = records.iter().find(|r| r.key == addr.key && r.configured_addr == addr.addr.to_string());
-            let stored = passed_fds.take_listener(addr).filter(|l| record.is_none_or(|r| socket_inode(l) == Some(r.inode)));
+            let stored =
+                passed_fds.take_listener(addr).filter(|l| record.is_none_or(|r| socket_inode(l) == Some(r.inode)));
             let copied = || copy(addr.daemon, record?.inode).map(TcpListener::from);
             // An address that is new in the configuration has no socket yet.
-            let rebind = || if is_daemon_running(addr.daemon) && record.is_some() { None } else { bind(addr.addr).ok() };
+            let rebind =
+                || if is_daemon_running(addr.daemon) && record.is_some() { None } else { bind(addr.addr).ok() };
             stored.or_else(copied).or_else(rebind)
         };
         Self { open: addrs.iter().map(|addr| (*addr, recover_one(addr))).collect() }
@@ -173,7 +182,8 @@ impl Listeners {
 
     /// Addresses to show to users, with the port that the kernel chose: "tcp 0.0.0.0:5100".
     pub fn addresses(&self) -> Vec<String> {
-        let local_addr = |a: &PublicAddr, l: &Option<TcpListener>| l.as_ref().and_then(|l| l.local_addr().ok()).unwrap_or(a.addr);
+        let local_addr =
+            |a: &PublicAddr, l: &Option<TcpListener>| l.as_ref().and_then(|l| l.local_addr().ok()).unwrap_or(a.addr);
         self.open.iter().map(|(a, l)| format!("{} {}", a.label, local_addr(a, l))).collect()
     }
 }
@@ -189,7 +199,8 @@ fn set_reuse_port(socket: impl AsFd, on: bool) -> io::Result<()> {
     rustix::net::sockopt::set_socket_reuseport(socket, on).map_err(Into::into)
 }
 
-/// Binds a socket without listening, so it takes no connections yet. `reuse_port`: share the port with another socket of this node.
+/// Binds a socket without listening, so it takes no connections yet. `reuse_port`: share the port with another socket
+/// of this node.
 pub(crate) fn bind_socket(addr: SocketAddr, reuse_port: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_reuse_address(true)?;
@@ -224,15 +235,24 @@ mod tests {
     /// The address can change while a daemon still accepts on its copy of the old socket.
     #[test]
     fn listener_can_move_to_another_ip_on_the_same_port() {
-        let public_addr =
-            |addr: &str| PublicAddr { daemon: Daemon::Api, name: "http", label: "api", key: "httpAddr", addr: addr.parse().unwrap() };
+        let public_addr = |addr: &str| PublicAddr {
+            daemon: Daemon::Api,
+            name: "http",
+            label: "api",
+            key: "httpAddr",
+            addr: addr.parse().unwrap(),
+        };
         let mut listeners = Listeners::open(&[public_addr("127.0.0.1:0")], &mut PassedFds::default()).unwrap();
         let port = listeners.open[0].1.as_ref().unwrap().local_addr().unwrap().port();
         let can_connect = |ip: &str| TcpStream::connect((ip, port)).is_ok();
         let mut daemon_fds = listeners.dup_for_daemon(Daemon::Api).unwrap();
         for (addr, is_wildcard) in [("0.0.0.0", true), ("127.0.0.1", false), ("0.0.0.0", true)] {
             listeners.reconfigure(&[public_addr(&format!("{addr}:{port}"))]).unwrap();
-            assert_eq!((can_connect("127.0.0.1"), can_connect("127.0.0.2")), (true, !is_wildcard), "{addr}: the old process goes on");
+            assert_eq!(
+                (can_connect("127.0.0.1"), can_connect("127.0.0.2")),
+                (true, !is_wildcard),
+                "{addr}: the old process goes on"
+            );
             drop(daemon_fds);
             daemon_fds = listeners.dup_for_daemon(Daemon::Api).unwrap();
             assert_eq!((can_connect("127.0.0.1"), can_connect("127.0.0.2")), (true, is_wildcard), "{addr}");
@@ -247,7 +267,13 @@ mod tests {
 
     #[test]
     fn reports_kernel_assigned_port() {
-        let any = PublicAddr { daemon: Daemon::Api, name: "http", label: "api", key: "httpAddr", addr: "127.0.0.1:0".parse().unwrap() };
+        let any = PublicAddr {
+            daemon: Daemon::Api,
+            name: "http",
+            label: "api",
+            key: "httpAddr",
+            addr: "127.0.0.1:0".parse().unwrap(),
+        };
         let mut listeners = Listeners::open(&[any], &mut PassedFds::default()).unwrap();
         assert!(!listeners.addresses()[0].ends_with(":0"));
         assert_eq!(listeners.dup_for_daemon(Daemon::Api).unwrap().len(), 1);

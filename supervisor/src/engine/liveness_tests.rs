@@ -46,7 +46,10 @@ async fn row_14_check_sent_late_is_not_a_miss() {
     let stall = LIVENESS_PERIOD + LIVENESS_TIMEOUT * 2;
     tokio::time::advance(stall).await;
     let first = rx.recv().await;
-    assert!(matches!(first, Some(Msg::ProcessEvent(_, 1, ProcessEvent::LivenessChecked(ProbeResult::NoResponse)))), "{first:?}");
+    assert!(
+        matches!(first, Some(Msg::ProcessEvent(_, 1, ProcessEvent::LivenessChecked(ProbeResult::NoResponse)))),
+        "{first:?}"
+    );
     assert!(started_at.elapsed() >= LIVENESS_PERIOD * 2, "the late check was counted: {:?}", started_at.elapsed());
     assert!(started_at.elapsed() < LIVENESS_PERIOD * 2 + Duration::from_secs(5));
     assert!(counters.engine_lag.get_sample_sum() >= (LIVENESS_TIMEOUT * 2).as_secs_f64(), "the delay is recorded");
@@ -78,7 +81,10 @@ async fn row_14_check_spanning_a_pause_is_not_a_miss() {
     }
     tokio::time::advance(LIVENESS_TIMEOUT * 2).await;
     let first = rx.recv().await;
-    assert!(matches!(first, Some(Msg::ProcessEvent(_, 1, ProcessEvent::LivenessChecked(ProbeResult::NoResponse)))), "{first:?}");
+    assert!(
+        matches!(first, Some(Msg::ProcessEvent(_, 1, ProcessEvent::LivenessChecked(ProbeResult::NoResponse)))),
+        "{first:?}"
+    );
     assert!(
         started_at.elapsed() >= LIVENESS_PERIOD * 2 + LIVENESS_TIMEOUT,
         "the answer was given up too early: {:?}",
@@ -87,7 +93,8 @@ async fn row_14_check_spanning_a_pause_is_not_a_miss() {
     liveness_task.abort();
 }
 
-/// A debugger may hold the daemon for any time. Checks, pings and new connections then find a socket that does not answer.
+/// A debugger may hold the daemon for any time. Checks, pings and new connections then find a socket that does not
+/// answer.
 #[tokio::test(start_paused = true)]
 async fn row_20_daemon_under_debugger_is_not_flagged() {
     let dir = tempfile::tempdir().unwrap();
@@ -100,8 +107,13 @@ async fn row_20_daemon_under_debugger_is_not_flagged() {
     let event_tx = ProcessEventSender { tx, name: "api@0".parse().unwrap(), generation: 1 };
     let channel = wk_rpc::dial::dial_lazy_with(path, crate::engine::health::DIAL_OPTIONS);
     let started_at = Instant::now();
-    let liveness_task =
-        crate::engine::health::run_liveness_checks(channel.clone(), event_tx.clone(), pid, schedule(started_at), Arc::default());
+    let liveness_task = crate::engine::health::run_liveness_checks(
+        channel.clone(),
+        event_tx.clone(),
+        pid,
+        schedule(started_at),
+        Arc::default(),
+    );
     let readiness_task = crate::engine::health::watch_readiness(channel, "api@0/1/nonce".into(), event_tx, pid, true);
     let tasks = tokio::spawn(async move { tokio::join!(liveness_task, readiness_task) });
     let received = tokio::time::timeout(LIVENESS_PERIOD * 6, rx.recv()).await;

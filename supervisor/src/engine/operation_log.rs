@@ -107,7 +107,8 @@ impl OperationLog {
         entry.subscribers.retain(|tx| tx.try_send(event.clone()).is_ok());
     }
 
-    /// One summary per operation, latest last. `blockers_for` returns what a running operation waits for, and `None` for others.
+    /// One summary per operation, latest last. `blockers_for` returns what a running operation waits for, and `None`
+    /// for others.
     pub(super) fn list(&self, blockers_for: impl Fn(u64) -> Option<Vec<String>>) -> Vec<pb::OpSummary> {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let summary = |(id, e): (&u64, &Entry)| {

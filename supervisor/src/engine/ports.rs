@@ -43,9 +43,14 @@ impl Ports {
         self.listeners.close();
     }
 
-    /// Applies changed addresses, if the listeners are open. Also replaces the copies in systemd, because an old copy would still queue
-    /// clients that no daemon answers.
-    pub(super) fn reconfigure(&mut self, old: &[PublicAddr], new: &[PublicAddr], systemd: &mut Notifier) -> Result<(), BindError> {
+    /// Applies changed addresses, if the listeners are open. Also replaces the copies in systemd, because an old copy
+    /// would still queue clients that no daemon answers.
+    pub(super) fn reconfigure(
+        &mut self,
+        old: &[PublicAddr],
+        new: &[PublicAddr],
+        systemd: &mut Notifier,
+    ) -> Result<(), BindError> {
         if self.listeners.is_closed() {
             return Ok(());
         }

@@ -26,7 +26,8 @@ pub(crate) fn is_live(stat: &Stat) -> bool {
     !matches!(stat.state, 'Z' | 'X')
 }
 
-/// Children of the main thread, including orphans that the kernel has assigned to it. Empty if the kernel does not list them.
+/// Children of the main thread, including orphans that the kernel has assigned to it. Empty if the kernel does not list
+/// them.
 pub(crate) fn children() -> Vec<u32> {
     Process::myself().and_then(|myself| myself.task_main_thread()?.children()).unwrap_or_default()
 }
@@ -46,7 +47,8 @@ pub(crate) fn listening_inodes(addr: SocketAddr) -> Vec<u64> {
     let ip = addr.ip().to_canonical();
     let overlaps = |bound_addr: IpAddr| bound_addr == ip || bound_addr.is_unspecified() || ip.is_unspecified();
     let sockets = [tcp(), tcp6()].into_iter().flatten().flatten().filter(|row| row.state == TcpState::Listen);
-    let conflicting = sockets.filter(|row| row.local_address.port() == addr.port() && overlaps(row.local_address.ip().to_canonical()));
+    let conflicting = sockets
+        .filter(|row| row.local_address.port() == addr.port() && overlaps(row.local_address.ip().to_canonical()));
     conflicting.map(|row| row.inode).collect()
 }
 
@@ -67,7 +69,8 @@ mod tests {
                 (true, true, bound_addr.starts_with('0')),
                 "{bound_addr}"
             );
-            let holders: Vec<i32> = with_sockets(&listening_inodes(listener.local_addr().unwrap())).map(|p| p.pid()).collect();
+            let holders: Vec<i32> =
+                with_sockets(&listening_inodes(listener.local_addr().unwrap())).map(|p| p.pid()).collect();
             assert!(holders.contains(&std::process::id().cast_signed()), "{holders:?}");
         }
     }

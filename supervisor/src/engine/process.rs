@@ -35,7 +35,8 @@ impl Process {
         Self { pid, pidfd: Arc::new(pidfd), is_child: true, identity: identity.into(), cgroup: None }
     }
 
-    /// A process that was started earlier. `is_child`: this process is its parent, and has re-executed itself since then.
+    /// A process that was started earlier. `is_child`: this process is its parent, and has re-executed itself since
+    /// then.
     pub fn from_existing(pid: Pid, pidfd: OwnedFd, identity: &str, is_child: bool) -> Self {
         Self { is_child, ..Self::new(pid, pidfd, identity) }
     }
@@ -54,8 +55,8 @@ impl Process {
         self.pid.as_raw_nonzero().get().unsigned_abs()
     }
 
-    /// Waits until the process has ended. A child is a zombie then. For an adopted process, this also waits until its exit status is known,
-    /// if it can be known.
+    /// Waits until the process has ended. A child is a zombie then. For an adopted process, this also waits until its
+    /// exit status is known, if it can be known.
     ///
     /// # Cancel safety
     /// Nothing is lost: the end stays visible until [`Self::reap`].
@@ -90,7 +91,8 @@ impl Process {
     /// # Errors
     /// The signal does not exist, or the kernel refuses.
     pub fn send_raw_signal(&self, signal: i32) -> io::Result<()> {
-        let signal = Signal::from_named_raw(signal).ok_or_else(|| io::Error::other(format!("there is no signal {signal}")))?;
+        let signal =
+            Signal::from_named_raw(signal).ok_or_else(|| io::Error::other(format!("there is no signal {signal}")))?;
         self.send(signal)
     }
 
@@ -101,9 +103,9 @@ impl Process {
         }
     }
 
-    /// Kills all processes of the instance. Uses its control group, if there is one. Otherwise, for a child, kills its process group. That
-    /// id cannot have been reused, because only [`Self::reap`] reaps the child. The pid of an adopted process may have been reused, so its
-    /// processes are found by their marker.
+    /// Kills all processes of the instance. Uses its control group, if there is one. Otherwise, for a child, kills its
+    /// process group. That id cannot have been reused, because only [`Self::reap`] reaps the child. The pid of an
+    /// adopted process may have been reused, so its processes are found by their marker.
     fn kill_group(&self) {
         if let Some(cgroup) = &self.cgroup {
             match cgroup.kill() {
@@ -122,8 +124,8 @@ impl Process {
         }
     }
 
-    /// Kills processes that it left behind and returns their number. When this is 0, the instance can be started again. `unknown_children`:
-    /// children that the engine does not watch. Must be called after [`Self::wait_for_exit`].
+    /// Kills processes that it left behind and returns their number. When this is 0, the instance can be started again.
+    /// `unknown_children`: children that the engine does not watch. Must be called after [`Self::wait_for_exit`].
     pub fn kill_leftovers(&self, unknown_children: impl FnOnce() -> Vec<u32>) -> usize {
         if let Some(cgroup) = self.cgroup.as_ref().filter(|l| l.is_populated()) {
             let count = cgroup.process_count().max(1);
@@ -147,8 +149,8 @@ impl Process {
         matches!(status, Ok(Some(status)) if status.stopped())
     }
 
-    /// Reaps the process, removes its empty control group, and returns the exit status. Must be called once, after [`Self::kill_leftovers`], because
-    /// the pid can be reused afterwards.
+    /// Reaps the process, removes its empty control group, and returns the exit status. Must be called once, after
+    /// [`Self::kill_leftovers`], because the pid can be reused afterwards.
     #[must_use]
     pub fn reap(&self) -> Exit {
         let exit = self.exit_status();
@@ -173,16 +175,16 @@ impl Process {
         }
     }
 
-    /// Exit status of a process that is not a child. Until its parent reaps the process, `/proc` shows the status. Afterwards only the
-    /// pidfd has it, on Linux 6.15 or newer.
+    /// Exit status of a process that is not a child. Until its parent reaps the process, `/proc` shows the status.
+    /// Afterwards only the pidfd has it, on Linux 6.15 or newer.
     fn non_child_status(&self) -> Option<Exit> {
         let status = sys::exit_status(self.pidfd.as_fd()).or_else(|| zombie_status(self.pid()))?;
         Some(status.into())
     }
 }
 
-/// Recognizes a process that was killed because memory ran out. Its exit status shows only SIGKILL, or nothing for an adopted process
-/// before Linux 6.15.
+/// Recognizes a process that was killed because memory ran out. Its exit status shows only SIGKILL, or nothing for an
+/// adopted process before Linux 6.15.
 fn classify_oom(exit: Exit, oom_killed: bool) -> Exit {
     match exit {
         Exit::Signal { signal: 9, .. } | Exit::Unknown if oom_killed => Exit::OutOfMemory,
@@ -225,8 +227,8 @@ mod tests {
         }
     }
 
-    /// The child blocks when it writes to the full pipe, which replaces its `cgroup.procs` in this test. So its parent waits in the kernel,
-    /// like a process that waits for a disk.
+    /// The child blocks when it writes to the full pipe, which replaces its `cgroup.procs` in this test. So its parent
+    /// waits in the kernel, like a process that waits for a disk.
     #[test]
     fn detects_thread_in_uninterruptible_wait() {
         use std::io::Read;
@@ -241,7 +243,8 @@ mod tests {
         });
         let (own_pid, thread) = (std::process::id(), tid_rx.recv().unwrap());
         let deadline = Instant::now() + std::time::Duration::from_secs(30);
-        let is_in_io_wait = |thread| proc::process(own_pid)?.task_from_tid(thread).ok()?.stat().ok().map(|stat| stat.state == 'D');
+        let is_in_io_wait =
+            |thread| proc::process(own_pid)?.task_from_tid(thread).ok()?.stat().ok().map(|stat| stat.state == 'D');
         while is_in_io_wait(thread) != Some(true) && Instant::now() < deadline {
             std::thread::yield_now();
         }
@@ -259,7 +262,10 @@ mod tests {
         waitid(WaitId::PidFd(process.pidfd()), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT).unwrap();
         assert_eq!(proc::stat(process.pid()).map(|stat| stat.state), Some('Z'));
         assert_eq!(process.reap(), Exit::Code(7));
-        assert_eq!(waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOHANG).unwrap_err(), rustix::io::Errno::CHILD);
+        assert_eq!(
+            waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOHANG).unwrap_err(),
+            rustix::io::Errno::CHILD
+        );
     }
 
     #[test]
@@ -284,7 +290,10 @@ mod tests {
     fn row_6_oom_kill_is_distinguished_from_other_kills() {
         let killed = Exit::Signal { signal: 9, core: false };
         assert_eq!((classify_oom(killed, true), classify_oom(killed, false)), (Exit::OutOfMemory, killed));
-        assert_eq!((classify_oom(Exit::Unknown, true), classify_oom(Exit::Unknown, false)), (Exit::OutOfMemory, Exit::Unknown));
+        assert_eq!(
+            (classify_oom(Exit::Unknown, true), classify_oom(Exit::Unknown, false)),
+            (Exit::OutOfMemory, Exit::Unknown)
+        );
         assert_eq!(classify_oom(Exit::Code(70), true), Exit::Code(70), "a helper of it was killed earlier");
     }
 }

@@ -50,7 +50,8 @@ impl Engine {
         match getrlimit(Resource::Nofile).current {
             Some(limit) if u64::try_from(needed).is_ok_and(|n| n > limit) => {
                 let text = format!(
-                    "{slots} workers of {daemon} need {needed} descriptors, the supervisor may have {limit} (LimitNOFILE=, ulimit -n)"
+                    "{slots} workers of {daemon} need {needed} descriptors, the supervisor may have {limit} \
+                     (LimitNOFILE=, ulimit -n)"
                 );
                 Err(Refusal::new(Exit::Temporary, text))
             }

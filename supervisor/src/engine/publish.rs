@@ -28,7 +28,11 @@ pub(super) struct PublishedState {
 
 impl PublishedState {
     pub(super) fn new() -> Self {
-        Self { snapshot: watch::Sender::new(Arc::new(Snapshot::empty())), node_table: watch::Sender::default(), hold_until: None }
+        Self {
+            snapshot: watch::Sender::new(Arc::new(Snapshot::empty())),
+            node_table: watch::Sender::default(),
+            hold_until: None,
+        }
     }
 
     pub(super) fn subscribe(&self) -> (watch::Receiver<Arc<Snapshot>>, watch::Receiver<Arc<node::Table>>) {
@@ -43,7 +47,8 @@ impl PublishedState {
         self.snapshot.send_replace(Arc::new(snapshot));
     }
 
-    /// Keeps the node table of the earlier supervisor until the health of its processes is known, so that the daemons notice no change.
+    /// Keeps the node table of the earlier supervisor until the health of its processes is known, so that the daemons
+    /// notice no change.
     pub(super) fn hold(&mut self) {
         self.hold_until = Some(Instant::now() + ADOPT_CONFIRM_TIMEOUT);
     }
@@ -68,7 +73,8 @@ impl PublishedState {
 impl Engine {
     pub(super) fn publish(&mut self) {
         let (now, is_holding) = (self.now(), self.published.is_holding(self.table.has_unconfirmed()));
-        // Save the assignment of work (buckets) to slots before publishing it, so that the next supervisor knows what was published.
+        // Save the assignment of work (buckets) to slots before publishing it, so that the next supervisor knows what
+        // was published.
         if self.save_epoch() && !is_holding {
             let path_text = |path: PathBuf| path.display().to_string();
             let mut table = self.table.node_table(now, u32::from(self.config.node_id), |name, generation| {
@@ -130,7 +136,14 @@ impl Engine {
     }
 
     /// Sends an event to the control thread. Never waits for it.
-    pub(super) fn record_event(&self, actor: Option<&Actor>, kind: &str, cause: EventCause, instance: Option<InstanceName>, text: String) {
+    pub(super) fn record_event(
+        &self,
+        actor: Option<&Actor>,
+        kind: &str,
+        cause: EventCause,
+        instance: Option<InstanceName>,
+        text: String,
+    ) {
         let generation = instance.map_or(0, |name| self.children.generation(name));
         self.send_event(pb::Event {
             actor: actor.map_or_else(String::new, ToString::to_string),

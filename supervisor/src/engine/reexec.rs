@@ -1,4 +1,5 @@
-//! Re-executes the supervisor (`wkctl reexec` and SIGUSR2). The new binary first does a trial run, and then replaces this program by exec.
+//! Re-executes the supervisor (`wkctl reexec` and SIGUSR2). The new binary first does a trial run, and then replaces
+//! this program by exec.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -44,14 +45,23 @@ impl ReexecState {
 impl Engine {
     /// Starts the reexec for an operator.
     pub(crate) fn reexec_as(&mut self, actor: &Actor, refusal_tx: oneshot::Sender<Refusal>) {
-        self.record_event(Some(actor), "command", EventCause::Supervisor, None, "exchange of the supervisor's binary".into());
+        self.record_event(
+            Some(actor),
+            "command",
+            EventCause::Supervisor,
+            None,
+            "exchange of the supervisor's binary".into(),
+        );
         self.reexec(Some(refusal_tx));
     }
 
     /// Starts the reexec. The trial runs in parallel.
     pub(super) fn reexec(&mut self, refusal_tx: RefusalSender) {
         if self.pending_reexec.trial.is_some() {
-            return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an exchange of the supervisor is under way"));
+            return send_refusal(
+                refusal_tx,
+                Refusal::new(Exit::Temporary, "an exchange of the supervisor is under way"),
+            );
         }
         if self.table.is_busy() || self.first_start.is_some() {
             return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an operation is under way, try later"));
@@ -61,7 +71,10 @@ impl Engine {
                 self.pending_reexec.trial = Some((trial.id().unwrap_or(0), refusal_tx));
                 self.tasks.spawn(async move { Msg::TrialFinished(evaluate_trial(trial).await) });
             }
-            Err(err) => send_refusal(refusal_tx, Refusal::new(Exit::RolledBack, format!("the new binary does not start: {err}"))),
+            Err(err) => send_refusal(
+                refusal_tx,
+                Refusal::new(Exit::RolledBack, format!("the new binary does not start: {err}")),
+            ),
         }
     }
 
@@ -79,7 +92,9 @@ impl Engine {
 
     fn begin_trial(&mut self) -> io::Result<Trial> {
         let state = self.write_handover(|fd| Ok(fd.as_raw_fd()))?;
-        Command::from(self.pending_reexec.context.invocation.trial_command(state, &self.config.source)).kill_on_drop(true).spawn()
+        Command::from(self.pending_reexec.context.invocation.trial_command(state, &self.config.source))
+            .kill_on_drop(true)
+            .spawn()
     }
 
     /// Handles the result of the trial: executes the new binary, or reports the refusal.
@@ -87,7 +102,9 @@ impl Engine {
         let Some((_, refusal_tx)) = self.pending_reexec.trial.take() else { return };
         let refusal = match outcome {
             Err(refusal) => refusal,
-            Ok(()) if self.table.is_busy() => Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later"),
+            Ok(()) if self.table.is_busy() => {
+                Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later")
+            }
             Ok(()) => {
                 self.console.print_line("exchanging the supervisor");
                 let error = self.exec();
@@ -150,7 +167,10 @@ async fn evaluate_trial(trial: Trial) -> Result<(), Refusal> {
     let text = match timeout(REEXEC_TRIAL_TIMEOUT, wait_for_trial(trial)).await {
         Ok(Ok((status, _))) if status.success() => return Ok(()),
         Ok(Ok((status, text))) if status.code() == Some(Exit::BadConfig.code().into()) => {
-            return Err(Refusal::new(Exit::BadConfig, format!("{text}; correct it and try again; the old supervisor goes on")));
+            return Err(Refusal::new(
+                Exit::BadConfig,
+                format!("{text}; correct it and try again; the old supervisor goes on"),
+            ));
         }
         Ok(Ok((status, text))) => format!("{status} {text}"),
         Ok(Err(err)) => err.to_string(),
@@ -162,7 +182,8 @@ async fn evaluate_trial(trial: Trial) -> Result<(), Refusal> {
 /// Exit status of a trial, and its error text if it failed.
 async fn wait_for_trial(mut trial: Trial) -> io::Result<(ExitStatus, String)> {
     let status = trial.wait().await?;
-    // Read only what is already in the pipe, and not to its end, because a process that the trial started may hold the pipe open.
+    // Read only what is already in the pipe, and not to its end, because a process that the trial started may hold the
+    // pipe open.
     let mut bytes = vec![0; 4096];
     let count = match &mut trial.stderr {
         Some(stderr) if !status.success() => stderr.read(&mut bytes).await?,

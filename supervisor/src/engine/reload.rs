@@ -28,7 +28,11 @@ impl Engine {
         self.notifier.notify_reloading();
         let config = self.config.clone();
         self.tasks.spawn(async move {
-            Msg::ConfigLoaded(run_blocking(move || config.reload().map(Box::new)).await.map_err(|e| crate::error_chain::format_chain(&e)))
+            Msg::ConfigLoaded(
+                run_blocking(move || config.reload().map(Box::new))
+                    .await
+                    .map_err(|e| crate::error_chain::format_chain(&e)),
+            )
         });
     }
 
@@ -48,8 +52,8 @@ impl Engine {
         self.notifier.notify_reloaded();
     }
 
-    /// Compares the configurations and applies the new one. If it is refused, the old one stays in use and the status says why.
-    /// `loaded`: the new configuration, or the reason why it could not be loaded.
+    /// Compares the configurations and applies the new one. If it is refused, the old one stays in use and the status
+    /// says why. `loaded`: the new configuration, or the reason why it could not be loaded.
     pub(crate) fn reload(
         &mut self,
         loaded: Result<Config, String>,
@@ -60,8 +64,9 @@ impl Engine {
         if !dry_run && actor.is_some() {
             self.notifier.notify_reloading();
         }
-        let mut result =
-            loaded.map_err(|reason| Refusal::new(Exit::BadConfig, reason)).and_then(|new| self.apply_config(new, apply, dry_run, actor));
+        let mut result = loaded
+            .map_err(|reason| Refusal::new(Exit::BadConfig, reason))
+            .and_then(|new| self.apply_config(new, apply, dry_run, actor));
         if let Some(refusal) = result.as_mut().err().filter(|refusal| refusal.exit == Exit::BadConfig) {
             if !dry_run {
                 Arc::make_mut(&mut self.config).record_refusal(&refusal.message);
@@ -83,7 +88,13 @@ impl Engine {
         result
     }
 
-    fn apply_config(&mut self, new: Config, apply: bool, dry_run: bool, actor: Option<&Actor>) -> Result<pb::ReloadReply, Refusal> {
+    fn apply_config(
+        &mut self,
+        new: Config,
+        apply: bool,
+        dry_run: bool,
+        actor: Option<&Actor>,
+    ) -> Result<pb::ReloadReply, Refusal> {
         let changes = diff(&self.config.json, &new.json);
         let new = new
             .with_pinned_keys(&pinned_values(&self.config.json))
@@ -92,8 +103,10 @@ impl Engine {
         let warnings = new.warnings.clone();
         let mut stale = self.stale_instances(&new);
         let roll_request = |stale: &[InstanceName]| Request::new(OpKind::Roll, daemon_names(stale));
-        let reason = self.table.disconnect_reason(&roll_request(&stale), &parse_values(&new.json)).filter(|_| !stale.is_empty());
-        let disconnects = reason.map(|reason| format!("; clients will have to connect again: {reason}")).unwrap_or_default();
+        let reason =
+            self.table.disconnect_reason(&roll_request(&stale), &parse_values(&new.json)).filter(|_| !stale.is_empty());
+        let disconnects =
+            reason.map(|reason| format!("; clients will have to connect again: {reason}")).unwrap_or_default();
         if dry_run {
             let message = format!("{}{disconnects}; nothing was changed", summary(&changes, &stale));
             return Ok(pb::ReloadReply {
@@ -119,7 +132,8 @@ impl Engine {
         let mut op = 0;
         let starting = if apply { self.table.restart_starting(self.now(), &stale) } else { Vec::new() };
         if !starting.is_empty() {
-            message = format!("{message}; {} were still starting and restart with it", daemon_names(&starting).join(", "));
+            message =
+                format!("{message}; {} were still starting and restart with it", daemon_names(&starting).join(", "));
         }
         stale.retain(|name| !starting.contains(name));
         if apply && !stale.is_empty() {
@@ -131,14 +145,17 @@ impl Engine {
 
     /// Makes the daemons with TLS read their certificate again. False: there are none.
     fn reload_certificates(&mut self) -> bool {
-        let tls_daemons: BTreeSet<Daemon> = self.config.public_addrs.iter().filter(|addr| addr.has_tls()).map(|addr| addr.daemon).collect();
+        let tls_daemons: BTreeSet<Daemon> =
+            self.config.public_addrs.iter().filter(|addr| addr.has_tls()).map(|addr| addr.daemon).collect();
         self.children.reload_certificates(&tls_daemons);
         !tls_daemons.is_empty()
     }
 
-    /// Instances whose process runs with an outdated configuration and needs a restart. Includes processes of an earlier supervisor.
+    /// Instances whose process runs with an outdated configuration and needs a restart. Includes processes of an
+    /// earlier supervisor.
     pub(super) fn stale_instances(&self, config: &Config) -> Vec<InstanceName> {
-        let fingerprints = self.table.instances().filter_map(|i| Some((i.name, i.process.as_ref()?.config_fingerprint?)));
+        let fingerprints =
+            self.table.instances().filter_map(|i| Some((i.name, i.process.as_ref()?.config_fingerprint?)));
         fingerprints
             .filter(|(name, fingerprint)| config.fingerprints.get(&name.daemon) != Some(fingerprint))
             .map(|(name, _)| name)
@@ -167,7 +184,8 @@ fn summary(changes: &[Change], stale: &[InstanceName]) -> String {
         parts.push(format!("pending restart: {}", daemon_names(stale).join(", ")));
     }
     if count(Effect::Supervisor) > 0 {
-        let keys: Vec<&str> = changes.iter().filter(|c| c.effect == Effect::Supervisor).map(|c| c.key.as_str()).collect();
+        let keys: Vec<&str> =
+            changes.iter().filter(|c| c.effect == Effect::Supervisor).map(|c| c.key.as_str()).collect();
         parts.push(format!("with the next start of the supervisor: {}", keys.join(", ")));
     }
     parts.join("; ")

@@ -1,14 +1,18 @@
-//! Limits where a daemon can write, with Landlock (Linux 5.13). The rules apply to the daemon and all processes that it starts, in addition
-//! to the rights of its user. Reading and executing are not limited. So no daemon can change the configuration or a program, and only the
-//! cluster daemon can change the files of the databases. Sockets are not limited: an attacker in the gateway can still ask the api or the
-//! cluster daemon to change messages. Why: `docs/supervisor.md` §6.
+//! Limits where a daemon can write, with Landlock (Linux 5.13). The rules apply to the daemon and all processes that it
+//! starts, in addition to the rights of its user. Reading and executing are not limited. So no daemon can change the
+//! configuration or a program, and only the cluster daemon can change the files of the databases. Sockets are not
+//! limited: an attacker in the gateway can still ask the api or the cluster daemon to change messages. Why:
+//! `docs/supervisor.md` §6.
 
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use landlock::{ABI, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreated, RulesetCreatedAttr};
+use landlock::{
+    ABI, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreated,
+    RulesetCreatedAttr,
+};
 use wk_types::{Daemon, Pool};
 
 use crate::config::Config;
@@ -16,17 +20,21 @@ use crate::config::Config;
 /// Access rights for writing to files and folders. Later versions add devices and sockets.
 const LANDLOCK_ABI: ABI = ABI::V3;
 
-/// Rules of a daemon. `None` if they are switched off or the kernel has no Landlock. They are created again for each start, because a
-/// folder may have been replaced by another of the same name.
+/// Rules of a daemon. `None` if they are switched off or the kernel has no Landlock. They are created again for each
+/// start, because a folder may have been replaced by another of the same name.
 ///
 /// # Errors
 /// A folder cannot be created or opened, or the kernel refuses a rule.
 pub(crate) fn ruleset_for(config: &Config, daemon: Daemon) -> io::Result<Option<OwnedFd>> {
-    if config.settings.supervisor.sandbox { build_ruleset(&writable_folders(config, daemon), &writable_files(daemon)) } else { Ok(None) }
+    if config.settings.supervisor.sandbox {
+        build_ruleset(&writable_folders(config, daemon), &writable_files(daemon))
+    } else {
+        Ok(None)
+    }
 }
 
-/// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*black boxes*) in which each daemon records the
-/// item that it is handling. `quarantine` has messages that crashed their receiver.
+/// Folders in which a daemon may write. The runtime folder has the sockets, and the files (*black boxes*) in which each
+/// daemon records the item that it is handling. `quarantine` has messages that crashed their receiver.
 fn writable_folders(config: &Config, daemon: Daemon) -> Vec<PathBuf> {
     let daemon_folders = match daemon {
         Daemon::Cluster => vec![config.data_dir.join("cluster"), config.raft_dir.clone()],
@@ -52,7 +60,8 @@ pub(crate) fn is_available() -> bool {
 }
 
 fn empty_ruleset() -> io::Result<RulesetCreated> {
-    let rules = Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(AccessFs::from_write(LANDLOCK_ABI));
+    let rules =
+        Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(AccessFs::from_write(LANDLOCK_ABI));
     rules.and_then(Ruleset::create).map_err(io::Error::other)
 }
 
@@ -65,7 +74,9 @@ pub(crate) fn build_ruleset(folders: &[PathBuf], files: &[&Path]) -> io::Result<
             fs::create_dir_all(path).map_err(|e| path_error(path, &e))?;
             PathFd::new(path).map_err(|e| path_error(path, &e))
         })?;
-        rules = rules.add_rule(PathBeneath::new(folder, AccessFs::from_write(LANDLOCK_ABI))).map_err(|e| path_error(path, &e))?;
+        rules = rules
+            .add_rule(PathBeneath::new(folder, AccessFs::from_write(LANDLOCK_ABI)))
+            .map_err(|e| path_error(path, &e))?;
     }
     for path in files {
         let file = PathFd::new(path).map_err(|e| path_error(path, &e))?;

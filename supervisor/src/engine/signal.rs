@@ -32,7 +32,8 @@ impl Engine {
         }
     }
 
-    /// The first signal stops the node gracefully. The second shortens all deadlines to one second. The third kills the daemons.
+    /// The first signal stops the node gracefully. The second shortens all deadlines to one second. The third kills the
+    /// daemons.
     fn on_stop_signal(&mut self) {
         let signal_count = self.shutdown.record_signal();
         self.first_start = None;
@@ -59,7 +60,8 @@ impl Engine {
         self.record_event(None, "supervisor", EventCause::Supervisor, None, text);
     }
 
-    /// Reopens the supervisor's own log. The event file is opened for each write, and moved logs of daemons are detected separately.
+    /// Reopens the supervisor's own log. The event file is opened for each write, and moved logs of daemons are
+    /// detected separately.
     fn reopen_log(&mut self) {
         match crate::observe::logs::reopen(&self.config) {
             Ok(()) => self.record_event(None, "supervisor", EventCause::Supervisor, None, "logs reopened".into()),

@@ -1,4 +1,5 @@
-//! Starts a daemon's process: prepares listeners, configuration, lock and log, and runs the program in a child. Each start is a *generation*.
+//! Starts a daemon's process: prepares listeners, configuration, lock and log, and runs the program in a child. Each
+//! start is a *generation*.
 
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -48,7 +49,8 @@ pub struct SpawnRequest<'a> {
     pub marker: &'a Marker,
     /// Number of slots in its pool.
     pub slots: u16,
-    /// Whether the last generation was killed from outside. If so, the daemon does not blame the item that it was handling.
+    /// Whether the last generation was killed from outside. If so, the daemon does not blame the item that it was
+    /// handling.
     pub last_was_killed: bool,
     /// Public listeners by name.
     pub listeners: ListenerFds,
@@ -56,27 +58,34 @@ pub struct SpawnRequest<'a> {
     pub cgroups: Option<&'a Cgroups>,
 }
 
-/// Prepares the resources of a generation and starts its process. Must run on the main thread, which lives as long as the supervisor,
-/// because the kernel ends some daemons together with the thread that started them.
+/// Prepares the resources of a generation and starts its process. Must run on the main thread, which lives as long as
+/// the supervisor, because the kernel ends some daemons together with the thread that started them.
 ///
 /// # Errors
-/// [`Cause::Spawn`]. It is permanent if the daemon is not part of this node, an argument contains a zero byte, or the binary cannot be
-/// executed. After any other error, a retry may succeed.
+/// [`Cause::Spawn`]. It is permanent if the daemon is not part of this node, an argument contains a zero byte, or the
+/// binary cannot be executed. After any other error, a retry may succeed.
 pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, Cause> {
     let config = request.config;
     let name = request.marker.name;
     let generation = request.marker.generation;
-    let spec = config.spec.daemons.get(&name.daemon).ok_or_else(|| permanent_error(format!("{name}: not part of this node")))?;
+    let spec = config
+        .spec
+        .daemons
+        .get(&name.daemon)
+        .ok_or_else(|| permanent_error(format!("{name}: not part of this node")))?;
     let exe = config.programs.path(spec.binary);
     if name.daemon == Daemon::Cluster {
-        store_links::link_stores(config, Path::new(store_links::LEGACY_WORKING_DIR)).map_err(|e| transient_error("stores", &e))?;
+        store_links::link_stores(config, Path::new(store_links::LEGACY_WORKING_DIR))
+            .map_err(|e| transient_error("stores", &e))?;
     }
     let lock = take_lock(&config.runtime_dir.join("l").join(format!("{name}.lock")))?;
     let (health, _) = config.socket_paths(name, generation);
     let mut fds: Vec<(String, OwnedFd)> = vec![
         (
             "log".into(),
-            bind_unix(&config.log_socket_path(name, generation), Type::DGRAM).map_err(|e| transient_error("log socket", &e))?.into(),
+            bind_unix(&config.log_socket_path(name, generation), Type::DGRAM)
+                .map_err(|e| transient_error("log socket", &e))?
+                .into(),
         ),
         ("config".into(), sealed_memfd(&config.json).map_err(|e| transient_error("configuration descriptor", &e))?),
         ("health".into(), listen_unix(&health).map_err(|e| transient_error(&health.display().to_string(), &e))?),
@@ -84,10 +93,14 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, Cause> {
     ];
     for daemon in config.spec.daemons_in_process(name.daemon) {
         let (_, link) = config.socket_paths(InstanceName { daemon, ..name }, generation);
-        fds.push((link_name(spec, daemon), listen_unix(&link).map_err(|e| transient_error(&link.display().to_string(), &e))?));
+        fds.push((
+            link_name(spec, daemon),
+            listen_unix(&link).map_err(|e| transient_error(&link.display().to_string(), &e))?,
+        ));
     }
     fds.extend(std::mem::take(&mut request.listeners).into_iter().map(|(n, fd)| (n.to_owned(), fd)));
-    let (log, log_start) = open_log(&config.log_path(name)).or_else(|e| fallback_log(name, &e)).map_err(|e| transient_error("log", &e))?;
+    let (log, log_start) =
+        open_log(&config.log_path(name)).or_else(|e| fallback_log(name, &e)).map_err(|e| transient_error("log", &e))?;
     let stderr_log = log.try_clone().map_err(|e| transient_error("log", &e))?;
     let null = File::open("/dev/null").map_err(|e| transient_error("/dev/null", &e))?;
     let cgroup_procs = request
@@ -100,9 +113,12 @@ pub fn spawn(mut request: SpawnRequest<'_>) -> Result<SpawnedProcess, Cause> {
         path: c_string(exe.as_os_str())?,
         args: argv.map(c_string).collect::<Result<_, _>>()?,
         env: environment(&request, &fds).iter().map(|pair| c_string(pair)).collect::<Result<_, _>>()?,
-        fds: (0..).zip([null.into(), log.into(), stderr_log.into()].into_iter().chain(fds.into_iter().map(|(_, fd)| fd))).collect(),
+        fds: (0..)
+            .zip([null.into(), log.into(), stderr_log.into()].into_iter().chain(fds.into_iter().map(|(_, fd)| fd)))
+            .collect(),
         cgroup_procs,
-        landlock_ruleset: sandbox::ruleset_for(config, name.daemon).map_err(|e| transient_error("rules for writing", &e))?,
+        landlock_ruleset: sandbox::ruleset_for(config, name.daemon)
+            .map_err(|e| transient_error("rules for writing", &e))?,
         files_max: spec.policy.files_max,
         oom_score: spec.oom_score,
         parent_pid: (spec.policy.orphans == Orphans::Kill).then(rustix::process::getpid),
@@ -155,7 +171,9 @@ fn permanent_error(text: String) -> Cause {
 /// Failure of a step that may succeed later.
 pub fn transient_error(step: &str, error: &io::Error) -> Cause {
     let text = match Errno::from_io_error(error) {
-        Some(Errno::MFILE | Errno::NFILE) => format!("spawn:EMFILE: no more descriptors (RLIMIT_NOFILE, fs.file-max): {step}: {error}"),
+        Some(Errno::MFILE | Errno::NFILE) => {
+            format!("spawn:EMFILE: no more descriptors (RLIMIT_NOFILE, fs.file-max): {step}: {error}")
+        }
         _ => format!("{step}: {error}"),
     };
     Cause::Spawn { text, permanent: false }
@@ -165,13 +183,28 @@ fn launch_error(exe: &Path, error: &LaunchError) -> Cause {
     let (step, error) = (error.step, &error.source);
     let errno = Errno::from_io_error(error);
     let text = match errno {
-        Some(Errno::AGAIN) => format!("spawn:EAGAIN: no more processes (pids.max of the cgroup, RLIMIT_NPROC, kernel.pid_max): {error}"),
-        Some(Errno::NOMEM) => format!("spawn:ENOMEM: no memory for a process (memory.max of the cgroup, overcommit): {error}"),
+        Some(Errno::AGAIN) => {
+            format!("spawn:EAGAIN: no more processes (pids.max of the cgroup, RLIMIT_NPROC, kernel.pid_max): {error}")
+        }
+        Some(Errno::NOMEM) => {
+            format!("spawn:ENOMEM: no memory for a process (memory.max of the cgroup, overcommit): {error}")
+        }
         _ if step == EXEC_STEP => format!("cannot execute {}: {error}", exe.display()),
         _ => return transient_error(step, error),
     };
     let permanent = step == EXEC_STEP
-        && matches!(errno, Some(Errno::NOENT | Errno::ACCESS | Errno::NOEXEC | Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::LIBBAD));
+        && matches!(
+            errno,
+            Some(
+                Errno::NOENT
+                    | Errno::ACCESS
+                    | Errno::NOEXEC
+                    | Errno::NOTDIR
+                    | Errno::ISDIR
+                    | Errno::LOOP
+                    | Errno::LIBBAD
+            )
+        );
     Cause::Spawn { text, permanent }
 }
 
@@ -185,9 +218,10 @@ fn take_lock(path: &Path) -> Result<File, Cause> {
         .map_err(|e| transient_error(&path.display().to_string(), &e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(Cause::Spawn { text: format!("{} is held by another process of this instance", path.display()), permanent: false })
-        }
+        Err(TryLockError::WouldBlock) => Err(Cause::Spawn {
+            text: format!("{} is held by another process of this instance", path.display()),
+            permanent: false,
+        }),
         Err(TryLockError::Error(e)) => Err(transient_error(&path.display().to_string(), &e)),
     }
 }
@@ -254,7 +288,9 @@ mod tests {
     #[test]
     fn row_30_failed_fork_is_transient_and_names_the_limit() {
         let cause = |errno| launch_failure("clone", errno);
-        for (errno, name) in [(libc::EAGAIN, "spawn:EAGAIN"), (libc::ENOMEM, "spawn:ENOMEM"), (libc::EMFILE, "spawn:EMFILE")] {
+        for (errno, name) in
+            [(libc::EAGAIN, "spawn:EAGAIN"), (libc::ENOMEM, "spawn:ENOMEM"), (libc::EMFILE, "spawn:EMFILE")]
+        {
             let cause = cause(errno);
             assert!(!cause.is_permanent() && cause.to_string().starts_with(name), "{cause}");
         }

@@ -17,7 +17,8 @@ impl Engine {
     /// Spawns a process and reports the result to the table.
     pub(super) fn spawn(&mut self, name: InstanceName, generation: u64) {
         let mut outcome = self.try_spawn(name, generation);
-        // Descriptors may have run out, so retry with those kept in reserve. Do it at once, before new connections use up the freed descriptors.
+        // Descriptors may have run out, so retry with those kept in reserve. Do it at once, before new connections use
+        // up the freed descriptors.
         if outcome.as_ref().is_err_and(|cause| !cause.is_permanent()) && self.spare_fds.release() {
             outcome = self.try_spawn(name, generation);
         }
@@ -29,7 +30,8 @@ impl Engine {
         self.table.apply_event(self.now(), name, generation, event);
     }
 
-    /// Re-executes a running generation. Returns true if the reexec cannot begin. The table has then been given that result.
+    /// Re-executes a running generation. Returns true if the reexec cannot begin. The table has then been given that
+    /// result.
     pub(super) fn reexec_daemon(&mut self, name: InstanceName, generation: u64) -> bool {
         let config_fingerprint = self.config.fingerprints.get(&name.daemon).copied().unwrap_or(0);
         match self.reexec_request(name) {
@@ -38,7 +40,12 @@ impl Engine {
                 false
             }
             Err(reason) => {
-                self.table.apply_event(self.now(), name, generation, ProcessEvent::ReexecFinished(ReexecOutcome::NeedsRestart(reason)));
+                self.table.apply_event(
+                    self.now(),
+                    name,
+                    generation,
+                    ProcessEvent::ReexecFinished(ReexecOutcome::NeedsRestart(reason)),
+                );
                 true
             }
         }

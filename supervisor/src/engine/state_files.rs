@@ -31,7 +31,13 @@ pub(super) struct StateFiles {
 
 impl StateFiles {
     /// `saved`: registry of the earlier supervisor. `clock_origin`: zero point of the table's clock.
-    pub(super) fn new(config: &Config, node_dirs: NodeDirs, saved: RegistryState, epoch: u64, clock_origin: Instant) -> Self {
+    pub(super) fn new(
+        config: &Config,
+        node_dirs: NodeDirs,
+        saved: RegistryState,
+        epoch: u64,
+        clock_origin: Instant,
+    ) -> Self {
         let age = u64::try_from(clock_origin.elapsed().as_nanos()).unwrap_or(u64::MAX);
         Self {
             registry: ProcessRegistry::new(node_dirs.registry_path(), saved),
@@ -90,7 +96,9 @@ impl StateFiles {
 
     /// Removes the registry after an orderly end, because there is nothing that another supervisor could adopt.
     pub(super) fn remove_registry(&mut self) {
-        if let Err(err) = self.registry.remove().and_then(|()| crate::takeover::last_config::remove(self.node_dirs.dir())) {
+        if let Err(err) =
+            self.registry.remove().and_then(|()| crate::takeover::last_config::remove(self.node_dirs.dir()))
+        {
             tracing::warn!(%err, "record of the children not removed");
         }
     }

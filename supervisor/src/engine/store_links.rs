@@ -1,4 +1,5 @@
-//! Finds stores of the cluster daemon that are not where the configuration says, so that a node never starts without its messages.
+//! Finds stores of the cluster daemon that are not where the configuration says, so that a node never starts without
+//! its messages.
 
 use std::fs;
 use std::io;
@@ -12,11 +13,13 @@ use crate::files::ignore_not_found;
 
 /// Folder against which daemons of the first release resolved relative paths.
 ///
-/// COMPAT: the supervisor of that release resolved a relative `rootDir`, `dataDir` or `storage.raftDir` against the folder in which it was
-/// started. A node that ran as root and without Landlock worked anyway, and stored its messages below this folder.
+/// COMPAT: the supervisor of that release resolved a relative `rootDir`, `dataDir` or `storage.raftDir` against the
+/// folder in which it was started. A node that ran as root and without Landlock worked anyway, and stored its messages
+/// below this folder.
 pub(crate) const LEGACY_WORKING_DIR: &str = "/";
 
-/// Creates symbolic links from the configured paths to the actual stores. Must be called before a cluster daemon starts. It is cheap.
+/// Creates symbolic links from the configured paths to the actual stores. Must be called before a cluster daemon
+/// starts. It is cheap.
 ///
 /// # Errors
 /// The raft log of the node is in another folder, and no link can be created.
@@ -31,18 +34,23 @@ fn link_legacy_stores(config: &Config, legacy_dir: &Path) -> io::Result<()> {
     if configured.iter().all(|path| path.exists()) {
         return Ok(());
     }
-    // Load the configuration again without a working folder, so that relative paths stay as the operator wrote them. An invalid
-    // configuration is reported elsewhere.
+    // Load the configuration again without a working folder, so that relative paths stay as the operator wrote them. An
+    // invalid configuration is reported elsewhere.
     let unresolved = Config::load(&config.source, &Env::from_pairs(config.env.iter()));
     let unresolved = unresolved.map_or_else(|_: LoadError| Vec::new(), |unresolved| stores(&unresolved).to_vec());
-    let actual = configured.iter().zip(unresolved).filter(|(configured, unresolved)| unresolved.is_relative() && !configured.exists());
-    let mut actual = actual.map(|(configured, unresolved)| (configured, legacy_dir.join(unresolved).components().collect::<PathBuf>()));
-    actual.try_for_each(
-        |(configured, actual)| if has_store(&actual) && actual != *configured { create_link(configured, &actual) } else { Ok(()) },
-    )
+    let actual = configured
+        .iter()
+        .zip(unresolved)
+        .filter(|(configured, unresolved)| unresolved.is_relative() && !configured.exists());
+    let mut actual = actual
+        .map(|(configured, unresolved)| (configured, legacy_dir.join(unresolved).components().collect::<PathBuf>()));
+    actual.try_for_each(|(configured, actual)| {
+        if has_store(&actual) && actual != *configured { create_link(configured, &actual) } else { Ok(()) }
+    })
 }
 
-/// Ensures that `<dataDir>/raft` is the raft log or a link to it. With the link, a store still finds its log after `storage.raftDir` was changed.
+/// Ensures that `<dataDir>/raft` is the raft log or a link to it. With the link, a store still finds its log after
+/// `storage.raftDir` was changed.
 fn link_raft_log(config: &Config) -> io::Result<()> {
     let (default_dir, configured) = (config.data_dir.join("raft"), &config.raft_dir);
     if default_dir == *configured {
@@ -50,7 +58,9 @@ fn link_raft_log(config: &Config) -> io::Result<()> {
     }
     if has_store(configured) || !has_store(&default_dir) {
         // If `default_dir` is a folder and not a link, it has an older log that is no longer read. Leave it as it is.
-        if fs::read_link(&default_dir).map_or_else(|err| err.kind() == io::ErrorKind::NotFound, |target| target != *configured) {
+        if fs::read_link(&default_dir)
+            .map_or_else(|err| err.kind() == io::ErrorKind::NotFound, |target| target != *configured)
+        {
             fs::create_dir_all(&config.data_dir)?;
             ignore_not_found(fs::remove_file(&default_dir))?;
             symlink(configured, &default_dir)?;
@@ -61,7 +71,8 @@ fn link_raft_log(config: &Config) -> io::Result<()> {
     if configured.exists() {
         let (configured, actual) = (configured.display(), actual.display());
         return Err(io::Error::other(format!(
-            "storage.raftDir {configured} has no log, the one of this node lies in {actual}: stop the node and move its files, or set {actual}"
+            "storage.raftDir {configured} has no log, the one of this node lies in {actual}: stop the node and move \
+             its files, or set {actual}"
         )));
     }
     create_link(configured, &actual)
@@ -75,7 +86,8 @@ fn has_store(path: &Path) -> bool {
 fn create_link(configured: &Path, actual: &Path) -> io::Result<()> {
     configured.parent().map_or(Ok(()), fs::create_dir_all)?;
     symlink(actual, configured)?;
-    tracing::warn!(now = %configured.display(), old = %actual.display(), "created a link to the store in its old folder");
+    tracing::warn!(now = %configured.display(), old = %actual.display(),
+        "created a link to the store in its old folder");
     Ok(())
 }
 
@@ -88,7 +100,8 @@ mod tests {
         let file = dir.join("w.yaml");
         fs::write(&file, text).unwrap();
         let env = Env::from_pairs([("WK_BIN_DIR", "/nowhere")]).with_working_dir(dir.join("start"));
-        Config::load(&ConfigSource { file: Some(file), runtime: Some(dir.join("r")), ..ConfigSource::default() }, &env).unwrap()
+        Config::load(&ConfigSource { file: Some(file), runtime: Some(dir.join("r")), ..ConfigSource::default() }, &env)
+            .unwrap()
     }
 
     fn create_store(path: &Path, file: &str) {
@@ -105,8 +118,13 @@ mod tests {
         let relative_config = config(dir.path(), "rootDir: ./data\nstorage: {raftDir: raft}\n");
         for _ in ["made", "there"] {
             link_stores(&relative_config, &legacy_dir).unwrap();
-            for (configured, actual) in [("start/data/data/cluster/identity", "data/data/cluster"), ("start/raft/CURRENT", "raft")] {
-                assert_eq!(Path::new(&fs::read_to_string(dir.path().join(configured)).unwrap()), legacy_dir.join(actual));
+            for (configured, actual) in
+                [("start/data/data/cluster/identity", "data/data/cluster"), ("start/raft/CURRENT", "raft")]
+            {
+                assert_eq!(
+                    Path::new(&fs::read_to_string(dir.path().join(configured)).unwrap()),
+                    legacy_dir.join(actual)
+                );
             }
         }
     }

@@ -17,8 +17,8 @@ use tokio::io::unix::AsyncFd;
 
 use crate::resource_limits::RESERVED_LOW_FDS;
 
-/// A program to execute in a child. Everything is prepared in advance, because until its exec the child shares the supervisor's memory and
-/// may only make system calls.
+/// A program to execute in a child. Everything is prepared in advance, because until its exec the child shares the
+/// supervisor's memory and may only make system calls.
 #[derive(Debug)]
 pub(crate) struct Program {
     /// Path of the program. `args` begins with the program's name.
@@ -34,8 +34,8 @@ pub(crate) struct Program {
     pub(crate) landlock_ruleset: Option<OwnedFd>,
     /// Limit of open files.
     pub(crate) files_max: Option<u64>,
-    /// `oom_score_adj`: the process with the highest score is killed first when memory runs out. Raising the score needs no privilege. If
-    /// lowering it is not allowed, it stays unchanged.
+    /// `oom_score_adj`: the process with the highest score is killed first when memory runs out. Raising the score
+    /// needs no privilege. If lowering it is not allowed, it stays unchanged.
     pub(crate) oom_score: i16,
     /// Pid of its parent. If set, the kernel sends the child a SIGTERM when the thread that started it ends.
     pub(crate) parent_pid: Option<Pid>,
@@ -60,13 +60,14 @@ impl LaunchError {
 }
 
 impl Program {
-    /// Executes the program in a child. The child gets a session of its own, so that the terminal's signals do not reach it and its process group can
-    /// be killed as a whole. It joins its control group before it can start anything. Its number of open files is limited, all signals have their
-    /// defaults, and it cannot gain privileges. Returns when the program runs. The pidfd is created together with the child, so the child can be
-    /// watched from the beginning.
+    /// Executes the program in a child. The child gets a session of its own, so that the terminal's signals do not
+    /// reach it and its process group can be killed as a whole. It joins its control group before it can start
+    /// anything. Its number of open files is limited, all signals have their defaults, and it cannot gain privileges.
+    /// Returns when the program runs. The pidfd is created together with the child, so the child can be watched from
+    /// the beginning.
     ///
-    /// The child borrows the supervisor's memory (`CLONE_VM`), and this thread sleeps meanwhile (`CLONE_VFORK`). A normal fork copies the
-    /// page tables, which takes longer the more memory the supervisor uses.
+    /// The child borrows the supervisor's memory (`CLONE_VM`), and this thread sleeps meanwhile (`CLONE_VFORK`). A
+    /// normal fork copies the page tables, which takes longer the more memory the supervisor uses.
     ///
     /// # Errors
     /// The first step that failed. No process is left.
@@ -74,9 +75,11 @@ impl Program {
     pub(crate) fn launch(mut self) -> Result<(Pid, OwnedFd), LaunchError> {
         for (_, fd) in self.fds.iter_mut().filter(|(_, fd)| fd.as_raw_fd() < RESERVED_LOW_FDS) {
             // Move the descriptor above the numbers that the child's descriptors get.
-            *fd = rustix::io::fcntl_dupfd_cloexec(&*fd, RESERVED_LOW_FDS).map_err(|e| LaunchError::new("descriptors", e))?;
+            *fd = rustix::io::fcntl_dupfd_cloexec(&*fd, RESERVED_LOW_FDS)
+                .map_err(|e| LaunchError::new("descriptors", e))?;
         }
-        let pointers = |texts: &[CString]| texts.iter().map(|t| t.as_ptr()).chain([std::ptr::null()]).collect::<Vec<_>>();
+        let pointers =
+            |texts: &[CString]| texts.iter().map(|t| t.as_ptr()).chain([std::ptr::null()]).collect::<Vec<_>>();
         let setup = ChildSetup {
             args: pointers(&self.args),
             env: pointers(&self.env),
@@ -90,16 +93,20 @@ impl Program {
         let mut raw_pidfd: libc::c_int = -1;
         let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::CLONE_PIDFD | libc::SIGCHLD;
         // A signal handler in the child would run on the supervisor's memory.
-        let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK).map_err(|e| LaunchError::new("signal mask", e))?;
-        // SAFETY: `child_main` gets `setup`, which nothing changes while the child runs on this memory, because this thread sleeps until the child
-        // has executed a program or ended; the stack is aligned, lives as long, and is the child's alone; `raw_pidfd` is writable.
+        let mask =
+            SigSet::all().thread_swap_mask(SigmaskHow::SIG_SETMASK).map_err(|e| LaunchError::new("signal mask", e))?;
+        // SAFETY: `child_main` gets `setup`, which nothing changes while the child runs on this memory, because this
+        // thread sleeps until the child has executed a program or ended; the stack is aligned, lives as long, and is
+        // the child's alone; `raw_pidfd` is writable.
         let pid = unsafe {
             let top = stack.spare_capacity_mut().as_mut_ptr_range().end;
             libc::clone(child_main, top.cast(), flags, (&raw const setup).cast_mut().cast(), &raw mut raw_pidfd)
         };
         let error = io::Error::last_os_error();
         mask.thread_set_mask().map_err(|e| LaunchError::new("signal mask", e))?;
-        let Some(pid) = (pid > 0).then(|| Pid::from_raw(pid)).flatten() else { return Err(LaunchError::new("clone", error)) };
+        let Some(pid) = (pid > 0).then(|| Pid::from_raw(pid)).flatten() else {
+            return Err(LaunchError::new("clone", error));
+        };
         // SAFETY: the kernel has just opened this pidfd for us, and nothing else owns it.
         let pidfd = unsafe { OwnedFd::from_raw_fd(raw_pidfd) };
         match setup.failure.into_inner() {
@@ -113,8 +120,9 @@ impl Program {
     }
 }
 
-/// Signals that the supervisor ignores. A program that it executes would ignore them too, because exec resets handlers but not ignored signals. They
-/// were already ignored when the supervisor started, or the standard library ignores them. If the set cannot be read, this lists all signals.
+/// Signals that the supervisor ignores. A program that it executes would ignore them too, because exec resets handlers
+/// but not ignored signals. They were already ignored when the supervisor started, or the standard library ignores
+/// them. If the set cannot be read, this lists all signals.
 static IGNORED_SIGNALS: LazyLock<Vec<libc::c_int>> = LazyLock::new(|| {
     let mask = procfs::process::Process::myself().and_then(|own| own.status()).map_or(u64::MAX, |status| status.sigign);
     (1..=libc::SIGRTMAX()).filter(|signal| mask >> (signal - 1) & 1 == 1).collect()
@@ -159,7 +167,9 @@ impl ChildSetup<'_> {
         if let Some(cgroup_procs) = &self.program.cgroup_procs {
             rustix::io::write(cgroup_procs, b"0").map_err(step_error("control group"))?;
         }
-        if let Ok(oom_score) = rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty()) {
+        if let Ok(oom_score) =
+            rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
+        {
             rustix::io::write(&oom_score, self.oom_score.as_bytes()).unwrap_or_default();
         }
         if let Some(max) = self.program.files_max {
@@ -204,7 +214,8 @@ pub(crate) fn take_inherited_fd(raw_fd: i32) -> io::Result<OwnedFd> {
     if !std::path::Path::new(&format!("/proc/self/fd/{raw_fd}")).exists() || raw_fd < 3 {
         return Err(io::Error::from(io::ErrorKind::NotFound));
     }
-    // SAFETY: it is open (just checked), it is not one of the standard three, and this runs before anything else opens or owns descriptors.
+    // SAFETY: it is open (just checked), it is not one of the standard three, and this runs before anything else opens
+    // or owns descriptors.
     let fd = unsafe { OwnedFd::from_raw_fd(raw_fd) };
     rustix::io::fcntl_setfd(&fd, rustix::io::FdFlags::CLOEXEC)?;
     Ok(fd)
@@ -218,15 +229,20 @@ pub(crate) fn set_cloexec_on_all() -> io::Result<()> {
     if ret == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Supplementary groups of the process at the other end of a Unix socket, at the time when it connected (`SO_PEERGROUPS`).
+/// Supplementary groups of the process at the other end of a Unix socket, at the time when it connected
+/// (`SO_PEERGROUPS`).
 #[expect(unsafe_code, reason = "SO_PEERGROUPS has no safe wrapper")]
 pub(crate) fn peer_groups(socket: BorrowedFd<'_>) -> io::Result<Vec<u32>> {
     let mut groups = vec![0u32; 64];
     loop {
-        let mut bytes = libc::socklen_t::try_from(std::mem::size_of_val(groups.as_slice())).map_err(io::Error::other)?;
+        let mut bytes =
+            libc::socklen_t::try_from(std::mem::size_of_val(groups.as_slice())).map_err(io::Error::other)?;
         let buffer = groups.as_mut_ptr().cast::<libc::c_void>();
-        // SAFETY: `buffer` points to `bytes` writable bytes that live until the call returns, and `bytes` is a valid length in and out.
-        let ret = unsafe { libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEERGROUPS, buffer, &raw mut bytes) };
+        // SAFETY: `buffer` points to `bytes` writable bytes that live until the call returns, and `bytes` is a valid
+        // length in and out.
+        let ret = unsafe {
+            libc::getsockopt(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_PEERGROUPS, buffer, &raw mut bytes)
+        };
         let count = bytes as usize / size_of::<u32>();
         if ret == 0 {
             groups.truncate(count);
@@ -260,7 +276,8 @@ pub(crate) fn has_close_range() -> bool {
 /// Whether io_uring can be used. The kernel, a container or a seccomp filter can forbid it.
 #[expect(unsafe_code, reason = "io_uring_setup has no safe wrapper here")]
 pub(crate) fn has_io_uring() -> bool {
-    // SAFETY: with zero entries and no parameters the call fails and creates nothing. If io_uring is available, the error is EINVAL or EFAULT.
+    // SAFETY: with zero entries and no parameters the call fails and creates nothing. If io_uring is available, the
+    // error is EINVAL or EFAULT.
     let ret = unsafe { libc::syscall(libc::SYS_io_uring_setup, 0, std::ptr::null_mut::<libc::c_void>()) };
     let errno = io::Error::last_os_error().raw_os_error();
     ret >= 0 || matches!(errno, Some(libc::EINVAL | libc::EFAULT))
@@ -269,12 +286,14 @@ pub(crate) fn has_io_uring() -> bool {
 /// Registers a descriptor (a pidfd), to wait until it is readable.
 #[expect(unsafe_code, reason = "the runtime asks for a promise about the descriptor")]
 pub(crate) fn register_readable(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<BorrowedFd<'_>>> {
-    // SAFETY: the borrow keeps the descriptor open for the life of the result, and a `BorrowedFd` always gives the same number.
+    // SAFETY: the borrow keeps the descriptor open for the life of the result, and a `BorrowedFd` always gives the same
+    // number.
     let registered = unsafe { AsyncFd::register_with_interest(fd, Interest::READABLE) };
     registered.map_err(io::Error::from)
 }
 
-/// Exit status of a process that is not a child, after its parent has reaped it. Needs Linux 6.15. `None`: not known (yet).
+/// Exit status of a process that is not a child, after its parent has reaped it. Needs Linux 6.15. `None`: not known
+/// (yet).
 pub(crate) fn exit_status(pidfd: BorrowedFd<'_>) -> Option<ExitStatus> {
     pidfd_info(pidfd).filter(|info| info.mask & PIDFD_INFO_EXIT != 0).map(|info| ExitStatus::from_raw(info.exit_code))
 }
@@ -282,7 +301,8 @@ pub(crate) fn exit_status(pidfd: BorrowedFd<'_>) -> Option<ExitStatus> {
 #[expect(unsafe_code, reason = "PIDFD_GET_INFO has no safe wrapper")]
 fn pidfd_info(pidfd: BorrowedFd<'_>) -> Option<PidfdInfo> {
     let mut info = PidfdInfo { mask: PIDFD_INFO_EXIT, ..PidfdInfo::default() };
-    // SAFETY: the request number carries the size of `PidfdInfo`, which is laid out as the kernel's; it lives until the call returns.
+    // SAFETY: the request number carries the size of `PidfdInfo`, which is laid out as the kernel's; it lives until the
+    // call returns.
     let ret = unsafe { libc::ioctl(pidfd.as_raw_fd(), PIDFD_GET_INFO, &raw mut info) };
     (ret == 0).then_some(info)
 }
@@ -345,7 +365,8 @@ mod tests {
     fn child_gets_only_its_configured_environment() {
         // Use `exec`, because the shell blocks signals for a moment while it starts a child.
         let script = "echo $A $$ $(cut -d' ' -f6 /proc/$$/stat) $(ulimit -n) $(cat /proc/$$/oom_score_adj) $PWD $HOME; \
-                      [ /proc/$$/fd/3 -ef /proc/$$/fd/1 ] && echo passed; exec grep -E 'NoNewPrivs|SigBlk|SigIgn' /proc/self/status";
+                      [ /proc/$$/fd/3 -ef /proc/$$/fd/1 ] && echo passed; exec grep -E 'NoNewPrivs|SigBlk|SigIgn' \
+                      /proc/self/status";
         let (mut program, out) = program("/bin/sh", &["-c", script]);
         // Pass a descriptor with a low number, which could collide with the numbers that the child gets.
         let low = rustix::io::fcntl_dupfd_cloexec(&out, 3).unwrap();
@@ -355,7 +376,9 @@ mod tests {
         let text = read_output(out);
         let raw_pid = pid.as_raw_nonzero();
         assert!(text.starts_with(&format!("b {raw_pid} {raw_pid} 100 7 /\npassed\n")), "{text}");
-        let field = |name: &str| u64::from_str_radix(text.lines().find_map(|l| l.strip_prefix(name)).unwrap().trim(), 16).unwrap();
+        let field = |name: &str| {
+            u64::from_str_radix(text.lines().find_map(|l| l.strip_prefix(name)).unwrap().trim(), 16).unwrap()
+        };
         let pipe = 1 << (libc::SIGPIPE - 1);
         assert_eq!((field("NoNewPrivs:"), field("SigBlk:"), field("SigIgn:") & pipe), (1, 0, 0), "{text}");
     }
@@ -377,8 +400,11 @@ mod tests {
                       mv $0/b $1/b || echo kept; cat $0/b; ls -d $1; echo gone > /dev/null && echo null";
         let paths = [inside.path(), outside.path()].map(|p| p.to_str().unwrap());
         let (mut program, out) = program("/bin/sh", &["-c", script, paths[0], paths[1]]);
-        program.landlock_ruleset =
-            crate::engine::sandbox::build_ruleset(&[inside.path().join("sub"), inside.path().to_owned()], &["/dev/null".as_ref()]).unwrap();
+        program.landlock_ruleset = crate::engine::sandbox::build_ruleset(
+            &[inside.path().join("sub"), inside.path().to_owned()],
+            &["/dev/null".as_ref()],
+        )
+        .unwrap();
         if program.landlock_ruleset.is_none() {
             return eprintln!("skipped: this kernel has no Landlock");
         }
@@ -392,14 +418,18 @@ mod tests {
         let (sleeper, _out) = program("/bin/sleep", &["1000"]);
         let (_, pidfd) = sleeper.launch().unwrap();
         rustix::process::pidfd_send_signal(&pidfd, rustix::process::Signal::KILL).unwrap();
-        assert_eq!(waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap().terminating_signal(), Some(libc::SIGKILL));
+        assert_eq!(
+            waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap().terminating_signal(),
+            Some(libc::SIGKILL)
+        );
     }
 
     #[test]
     fn row_41_child_gets_sigterm_when_parent_thread_exits() {
         let myself = rustix::process::getpid();
         let (program, _out) = program("/bin/sleep", &["1000"]);
-        let parent_thread = std::thread::spawn(move || Program { parent_pid: Some(myself), ..program }.launch().unwrap());
+        let parent_thread =
+            std::thread::spawn(move || Program { parent_pid: Some(myself), ..program }.launch().unwrap());
         let (_, pidfd) = parent_thread.join().unwrap();
         let status = waitid(WaitId::PidFd(pidfd.as_fd()), WaitIdOptions::EXITED).unwrap().unwrap();
         assert_eq!(status.terminating_signal(), Some(libc::SIGTERM));

@@ -1,8 +1,9 @@
 //! Event log for users and programs: one event for each change of state, command and refusal.
 //!
-//! The engine sends events to the control thread through a bounded queue. If it is full, events are dropped and counted. The control thread writes
-//! them to a ring in memory, a file of JSON lines, the systemd journal, and to subscribers. A subscriber that is too slow gets the number of events
-//! that it missed, and is disconnected. Repeated events of a crash loop are combined first.
+//! The engine sends events to the control thread through a bounded queue. If it is full, events are dropped and
+//! counted. The control thread writes them to a ring in memory, a file of JSON lines, the systemd journal, and to
+//! subscribers. A subscriber that is too slow gets the number of events that it missed, and is disconnected. Repeated
+//! events of a crash loop are combined first.
 
 mod coalesce;
 mod journal;
@@ -131,8 +132,10 @@ impl EventHub {
     /// Opens the event file in this folder. Numbers continue from its last line.
     pub fn open(logs_dir: &Path, counters: Arc<Counters>) -> Self {
         let path = logs_dir.join("events.jsonl");
-        let seq =
-            [LAST_LINE_BYTES, HISTORY_READ_BYTES].into_iter().find_map(|bytes| read_last_events(&path, bytes).pop()).map_or(0, |e| e.seq);
+        let seq = [LAST_LINE_BYTES, HISTORY_READ_BYTES]
+            .into_iter()
+            .find_map(|bytes| read_last_events(&path, bytes).pop())
+            .map_or(0, |e| e.seq);
         let inner = Inner { seq, ring: VecDeque::new(), journal: None, coalescer: Coalescer::default(), counters };
         Self { path: path.into(), inner: Arc::new(Mutex::new(inner)), subscribers: broadcast::channel(EVENT_LAG_MAX).0 }
     }
@@ -177,7 +180,8 @@ impl EventHub {
         }
     }
 
-    /// Writes the events that were held back for long enough. With `flush_all`, writes every held event. Returns when to call this again.
+    /// Writes the events that were held back for long enough. With `flush_all`, writes every held event. Returns when
+    /// to call this again.
     fn flush_coalesced(&self, flush_all: bool) -> Option<Instant> {
         let mut inner = self.inner.lock().ok()?;
         let now = Instant::now();
@@ -186,8 +190,8 @@ impl EventHub {
         inner.coalescer.next_due()
     }
 
-    /// Recorded events and a receiver for new ones, without a gap between them. Events of earlier supervisors are read from the file at
-    /// each call, so that they neither delay a start nor take memory.
+    /// Recorded events and a receiver for new ones, without a gap between them. Events of earlier supervisors are read
+    /// from the file at each call, so that they neither delay a start nor take memory.
     #[must_use]
     pub fn subscribe(&self) -> Subscription {
         let Ok((recent, last, receiver)) =
@@ -243,7 +247,8 @@ fn read_last_events(path: &Path, bytes: u64) -> Vec<pb::Event> {
     BufReader::new(file).split(b'\n').map_while(Result::ok).filter_map(|line| from_json(&line)).collect()
 }
 
-/// Appends one line. A file over its size limit is renamed to `.1` first. If the file was moved away, a new one is created.
+/// Appends one line. A file over its size limit is renamed to `.1` first. If the file was moved away, a new one is
+/// created.
 fn append(path: &Path, event: &pb::Event) -> io::Result<()> {
     let open = || OpenOptions::new().read(true).create(true).append(true).open(path);
     let mut file = open()?;
@@ -265,7 +270,14 @@ mod tests {
     use super::*;
 
     fn event(seq: u64) -> pb::Event {
-        pb::Event { seq, wall_ms: 7, kind: "state".into(), instance: "api@0".into(), to: "ready".into(), ..Default::default() }
+        pb::Event {
+            seq,
+            wall_ms: 7,
+            kind: "state".into(),
+            instance: "api@0".into(),
+            to: "ready".into(),
+            ..Default::default()
+        }
     }
 
     impl EventHub {
@@ -289,7 +301,11 @@ mod tests {
         assert_eq!(reopened.inner.lock().unwrap().ring.len(), 0, "nobody has asked");
         reopened.push(event(0));
         let seqs = reopened.subscribe().0.iter().map(|e| e.seq).collect::<Vec<_>>();
-        assert_eq!(seqs, (12..=EVENT_RING_CAPACITY as u64 + 11).collect::<Vec<_>>(), "each once, and no more than are kept");
+        assert_eq!(
+            seqs,
+            (12..=EVENT_RING_CAPACITY as u64 + 11).collect::<Vec<_>>(),
+            "each once, and no more than are kept"
+        );
         assert_eq!(*reopened.subscribe().0[0], event(12));
     }
 
@@ -342,12 +358,14 @@ mod tests {
         let filler = std::os::unix::net::UnixDatagram::unbound().unwrap();
         filler.set_nonblocking(true).unwrap();
         while filler.send_to(b"filling", &path).is_ok() {}
-        let journal = Journal::open(path.to_str().unwrap(), &wk_config::Env::from_pairs([("", "")]), Arc::default()).unwrap();
+        let journal =
+            Journal::open(path.to_str().unwrap(), &wk_config::Env::from_pairs([("", "")]), Arc::default()).unwrap();
         let hub = EventHub::open(dir.path(), Arc::default()).with_journal(journal);
         (1..=2).for_each(|seq| hub.push(event(seq)));
         let dropper = std::thread::spawn(move || drop(hub));
         let mut buffer = [0; 2048];
-        let read = || reader.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned()).unwrap();
+        let read =
+            || reader.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned()).unwrap();
         let entries: Vec<String> = std::iter::repeat_with(read).filter(|text| text != "filling").take(2).collect();
         assert!(entries[0].contains("WK_SEQ=1\n") && entries[1].contains("WK_SEQ=2\n"), "{entries:?}");
         dropper.join().unwrap();

@@ -38,10 +38,11 @@ pub fn reopen(config: &Config) -> io::Result<()> {
     rustix::stdio::dup2_stderr(open_supervisor_log(config)?).map_err(Into::into)
 }
 
-/// The last [`LOG_TAIL_LINES`] lines after a position, without debug lines. Empty if the file cannot be read, or if `from` is `None`, which
-/// means that the lines are in another log.
+/// The last [`LOG_TAIL_LINES`] lines after a position, without debug lines. Empty if the file cannot be read, or if
+/// `from` is `None`, which means that the lines are in another log.
 pub fn tail(path: &Path, from: Option<LogPosition>) -> Vec<String> {
-    from.and_then(|from| read_last(path, from, LOG_TAIL_LINES, LOG_TAIL_BYTES, |line| !is_debug_line(line)).ok()).unwrap_or_default()
+    from.and_then(|from| read_last(path, from, LOG_TAIL_LINES, LOG_TAIL_BYTES, |line| !is_debug_line(line)).ok())
+        .unwrap_or_default()
 }
 
 /// The last `lines` lines, at most [`LOG_LINES_MAX`]. Empty if the file cannot be read.
@@ -56,11 +57,19 @@ pub fn strip_control_chars(line: &str) -> String {
 
 /// Whether it is a debug line. The level follows the time, in text and in JSON.
 fn is_debug_line(line: &str) -> bool {
-    let level = line.strip_prefix("{\"timestamp\":\"").map_or_else(|| line.split_whitespace().nth(1), |rest| rest.split('"').nth(4));
+    let level = line
+        .strip_prefix("{\"timestamp\":\"")
+        .map_or_else(|| line.split_whitespace().nth(1), |rest| rest.split('"').nth(4));
     matches!(level, Some("DEBUG" | "TRACE"))
 }
 
-fn read_last(path: &Path, from: LogPosition, lines: usize, bytes_max: u64, filter: fn(&str) -> bool) -> io::Result<Vec<String>> {
+fn read_last(
+    path: &Path,
+    from: LogPosition,
+    lines: usize,
+    bytes_max: u64,
+    filter: fn(&str) -> bool,
+) -> io::Result<Vec<String>> {
     let mut file = File::open(path)?;
     let end = LogPosition::end_of(&file)?;
     let from = if from.inode == end.inode && from.offset <= end.offset { from.offset } else { 0 };
@@ -92,7 +101,8 @@ mod tests {
             [tail(&path, Some(end())), tail(&path, None), tail(&dir.path().join("none"), Some(begin))],
             [const { Vec::<String>::new() }; 3]
         );
-        let debug_lines = "2026-01-01T00:00:00Z DEBUG wk: a\n{\"timestamp\":\"2026-01-01T00:00:00Z\",\"level\":\"DEBUG\"}\n2026-01-01T00:00:00Z  INFO wk: b\n";
+        let debug_lines = "2026-01-01T00:00:00Z DEBUG wk: a\n\
+            {\"timestamp\":\"2026-01-01T00:00:00Z\",\"level\":\"DEBUG\"}\n2026-01-01T00:00:00Z  INFO wk: b\n";
         fs::write(&path, debug_lines).unwrap();
         assert_eq!(tail(&path, Some(LogPosition::default())), ["2026-01-01T00:00:00Z  INFO wk: b"]);
         assert_eq!(last_lines(&path, 9).len(), 3, "`last` includes debug lines");

@@ -1,4 +1,5 @@
-//! Measures CPU and memory of processes when a client asks. Results are reused for a moment, so that many clients cost no more than one.
+//! Measures CPU and memory of processes when a client asks. Results are reused for a moment, so that many clients cost
+//! no more than one.
 
 use std::collections::HashMap;
 use std::fs;
@@ -28,8 +29,8 @@ pub struct Sample {
     pub memory_max: u64,
 }
 
-/// Process id, incarnation and state. The state is part of the key because a process that has just been spawned has almost no memory and
-/// no files, and these values must not be reported once it is ready.
+/// Process id, incarnation and state. The state is part of the key because a process that has just been spawned has
+/// almost no memory and no files, and these values must not be reported once it is ready.
 type CacheKey = (u32, u64, State);
 
 /// Recent measurements.
@@ -60,7 +61,8 @@ impl Sampler {
     }
 }
 
-/// Whether the program file was replaced since the process started. False if it cannot be read, because the process may be ending.
+/// Whether the program file was replaced since the process started. False if it cannot be read, because the process may
+/// be ending.
 pub fn has_binary_changed(pid: u32, exe: &Path) -> bool {
     let file_id = |path: &Path| fs::metadata(path).ok().map(|m| (m.dev(), m.ino()));
     let (running, installed) = (file_id(Path::new(&format!("/proc/{pid}/exe"))), file_id(exe));
@@ -92,6 +94,9 @@ mod tests {
         let fresh = (Instant::now() + Duration::from_secs(3600), Sample::default());
         sampler.cache.lock().unwrap().insert((own_pid, 1, State::Starting), fresh);
         assert_eq!(sampler.sample(own_pid, 1, State::Starting).fds_max, 0);
-        assert!(sampler.sample(own_pid, 1, State::Ready).fds_max > 0 && sampler.sample(own_pid, 2, State::Starting).fds_max > 0);
+        assert!(
+            sampler.sample(own_pid, 1, State::Ready).fds_max > 0
+                && sampler.sample(own_pid, 2, State::Starting).fds_max > 0
+        );
     }
 }

@@ -31,7 +31,8 @@ impl StartHistory {
 
     /// Adds a start and forgets the oldest one.
     pub fn add(&mut self, start_timing: StartTiming) {
-        let timings: Vec<_> = std::iter::once(start_timing).chain(self.timings.iter().cloned()).take(START_HISTORY_MAX).collect();
+        let timings: Vec<_> =
+            std::iter::once(start_timing).chain(self.timings.iter().cloned()).take(START_HISTORY_MAX).collect();
         if let Err(err) = save(&self.path, &timings) {
             tracing::warn!(%err, "times of the start not kept");
         }
@@ -41,7 +42,8 @@ impl StartHistory {
 
 /// Recorded starts, latest first. Empty if the file is missing or has another format.
 pub fn load(path: &Path) -> Vec<StartTiming> {
-    let mut starts: Vec<StartTiming> = fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let mut starts: Vec<StartTiming> =
+        fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
     starts.truncate(START_HISTORY_MAX);
     starts
 }

@@ -1,4 +1,5 @@
-//! Times of a start: how long each daemon waited and worked, and the *critical chain* of daemons that determined the total.
+//! Times of a start: how long each daemon waited and worked, and the *critical chain* of daemons that determined the
+//! total.
 
 use std::time::Duration;
 
@@ -42,15 +43,15 @@ pub struct StartTiming {
     pub rows: Vec<InstanceTiming>,
     /// Time until all required daemons were Ready.
     pub total: Duration,
-    /// Time that the critical chain spent waiting for the supervisor: until its first process was running, and from each daemon's readiness
-    /// to the activation of the next. `None`: recorded by a version that did not measure it.
+    /// Time that the critical chain spent waiting for the supervisor: until its first process was running, and from
+    /// each daemon's readiness to the activation of the next. `None`: recorded by a version that did not measure it.
     #[serde(default)]
     pub overhead: Option<Duration>,
 }
 
 impl StartTiming {
-    /// Builds the table from the phase times of a start that began at `started_at`. Leaves out instances that are not Ready, or were ready
-    /// before (adopted in the middle of a start).
+    /// Builds the table from the phase times of a start that began at `started_at`. Leaves out instances that are not
+    /// Ready, or were ready before (adopted in the middle of a start).
     pub fn build(spec: &NodeSpec, started_at: Time, times: &[(InstanceName, StartTimes)]) -> Self {
         let mut rows: Vec<InstanceTiming> =
             times.iter().filter_map(|(name, start_times)| build_row(*name, started_at, start_times)).collect();
@@ -71,13 +72,14 @@ impl StartTiming {
         Self { rows, total, overhead: Some(overhead) }
     }
 
-    /// Sum of the instances' own times. It does not predict a sequential start, because parallel processes slow each other down.
+    /// Sum of the instances' own times. It does not predict a sequential start, because parallel processes slow each
+    /// other down.
     pub fn total_active_time(&self) -> Duration {
         self.rows.iter().map(InstanceTiming::active_time).sum()
     }
 
-    /// Message for the control socket. The columns of a row add up to `ready_at_us` exactly, because `wait_us` includes the rounding
-    /// errors.
+    /// Message for the control socket. The columns of a row add up to `ready_at_us` exactly, because `wait_us` includes
+    /// the rounding errors.
     pub fn to_proto(&self) -> pb::Timing {
         let rows = self.rows.iter().map(|r| {
             let exec_us = micros(r.exec);
@@ -86,7 +88,16 @@ impl StartTiming {
             let own_us = exec_us.saturating_add(init_us).saturating_add(handshake_us);
             let ready_at_us = micros(r.ready_at);
             let wait_us = ready_at_us.saturating_sub(own_us);
-            pb::TimingRow { name: r.name.to_string(), wait_us, exec_us, init_us, handshake_us, ready_at_us, own_us, critical: r.critical }
+            pb::TimingRow {
+                name: r.name.to_string(),
+                wait_us,
+                exec_us,
+                init_us,
+                handshake_us,
+                ready_at_us,
+                own_us,
+                critical: r.critical,
+            }
         });
         pb::Timing {
             rows: rows.collect(),
@@ -113,7 +124,8 @@ pub fn phases(start_times: &StartTimes) -> Option<[Duration; PHASES.len()]> {
 }
 
 fn build_row(name: InstanceName, started_at: Time, start_times: &StartTimes) -> Option<InstanceTiming> {
-    let (first_response, ready) = (start_times.first_response?, start_times.ready.filter(|ready| *ready >= started_at)?);
+    let (first_response, ready) =
+        (start_times.first_response?, start_times.ready.filter(|ready| *ready >= started_at)?);
     let active = start_times.activate.unwrap_or(first_response).max(first_response);
     Some(InstanceTiming {
         name,
@@ -139,15 +151,16 @@ fn critical_predecessor(
         earlier.filter(|r| spec.requires(name.daemon).any(|daemon| daemon == r.name.daemon)).max_by_key(|r| r.ready_at)
     } else {
         // With a limit on parallel starts, an instance is spawned when another one has become ready.
-        let before_spawn =
-            |r: &&InstanceTiming| find_times(times, r.name).and_then(|other| other.ready).is_some_and(|ready| ready <= start_times.spawn);
+        let before_spawn = |r: &&InstanceTiming| {
+            find_times(times, r.name).and_then(|other| other.ready).is_some_and(|ready| ready <= start_times.spawn)
+        };
         earlier.filter(|r| spec.start_parallelism.is_some() && before_spawn(r)).max_by_key(|r| r.ready_at)
     };
     last.map(|r| r.name)
 }
 
-/// Time in which `name` waited for the supervisor to run its program or to activate it. It counts from the readiness of `predecessor`, and for
-/// the first instance of the chain from the beginning of the start.
+/// Time in which `name` waited for the supervisor to run its program or to activate it. It counts from the readiness of
+/// `predecessor`, and for the first instance of the chain from the beginning of the start.
 fn supervisor_overhead(
     started_at: Time,
     times: &[(InstanceName, StartTimes)],
@@ -157,7 +170,9 @@ fn supervisor_overhead(
     let Some(start_times) = find_times(times, name) else { return Duration::ZERO };
     let since = predecessor.and_then(|predecessor| find_times(times, predecessor)?.ready).unwrap_or(started_at);
     match start_times.activate {
-        Some(activate) if predecessor.is_some() && start_times.first_response < Some(activate) => activate.saturating_sub(since),
+        Some(activate) if predecessor.is_some() && start_times.first_response < Some(activate) => {
+            activate.saturating_sub(since)
+        }
         // The time before a retry was spent on the daemon's crashes and backoff.
         _ if start_times.is_retry => start_times.exec,
         _ => (start_times.spawn + start_times.exec).saturating_sub(since),
@@ -210,9 +225,14 @@ mod tests {
     fn critical_chain_follows_blocking_dependencies() {
         let spec = NodeSpec::standard(ms(60_000));
         let instance = |daemon| InstanceName { daemon, slot: 0 };
-        let input = [(instance(Daemon::Cluster), times(2, 10, 0, 400)), (instance(Daemon::Gateway), times(0, 20, 403, 450))];
+        let input =
+            [(instance(Daemon::Cluster), times(2, 10, 0, 400)), (instance(Daemon::Gateway), times(0, 20, 403, 450))];
         let timing = StartTiming::build(&spec, ms(0), &input);
-        assert_eq!(timing.overhead, Some(ms(2 + 1 + 3)), "the first fork, its exec, and the pause between ready and activated");
+        assert_eq!(
+            timing.overhead,
+            Some(ms(2 + 1 + 3)),
+            "the first fork, its exec, and the pause between ready and activated"
+        );
         assert!(timing.rows.iter().all(|r| r.critical));
         assert_eq!(timing.total_active_time(), ms(398 + 20 + 47));
     }
@@ -233,7 +253,10 @@ mod tests {
 
     #[test]
     fn retry_backoff_is_not_supervisor_overhead() {
-        let cluster = (InstanceName { daemon: Daemon::Cluster, slot: 0 }, StartTimes { is_retry: true, ..times(700, 790, 701, 800) });
+        let cluster = (
+            InstanceName { daemon: Daemon::Cluster, slot: 0 },
+            StartTimes { is_retry: true, ..times(700, 790, 701, 800) },
+        );
         assert_eq!(StartTiming::build(&NodeSpec::standard(ms(60_000)), ms(0), &[cluster]).overhead, Some(ms(1)));
     }
 

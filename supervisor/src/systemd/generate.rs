@@ -1,7 +1,9 @@
-//! `wksupervisor generator`: derives drop-ins for the units from the configuration, so that an operator sets each value only once. systemd
-//! runs it at boot and at every `systemctl daemon-reload` (systemd.generator(7)). The files are in `/run` and are created anew each time.
+//! `wksupervisor generator`: derives drop-ins for the units from the configuration, so that an operator sets each value
+//! only once. systemd runs it at boot and at every `systemctl daemon-reload` (systemd.generator(7)). The files are in
+//! `/run` and are created anew each time.
 //!
-//! [`drop_ins`] builds the content of the files. [`run`] reads the configuration and the version of systemd, and writes the files.
+//! [`drop_ins`] builds the content of the files. [`run`] reads the configuration and the version of systemd, and writes
+//! the files.
 
 use std::fs;
 use std::io;
@@ -26,17 +28,20 @@ type DropIn = (String, String);
 
 /// Drop-in that depends only on the version of systemd.
 pub fn version_drop_in(version: u32) -> Option<DropIn> {
-    (version >= NEWER_VERSION).then(|| (format!("{SUPERVISOR_UNIT}.d/50-{NEWER_VERSION}.conf"), NEWER_SYSTEMD_SETTINGS.to_owned()))
+    (version >= NEWER_VERSION)
+        .then(|| (format!("{SUPERVISOR_UNIT}.d/50-{NEWER_VERSION}.conf"), NEWER_SYSTEMD_SETTINGS.to_owned()))
 }
 
-/// Drop-ins that follow from the configuration: the target starts all configured workers, the sockets listen on the configured addresses, and the
-/// stores wait until their disks are mounted.
+/// Drop-ins that follow from the configuration: the target starts all configured workers, the sockets listen on the
+/// configured addresses, and the stores wait until their disks are mounted.
 #[must_use]
 pub fn drop_ins(config: &Config) -> Vec<DropIn> {
-    let pools = [(Pool::User, config.workers.user), (Pool::Channel, config.workers.channel), (Pool::Push, config.workers.push)];
+    let pools =
+        [(Pool::User, config.workers.user), (Pool::Channel, config.workers.channel), (Pool::Push, config.workers.push)];
     // The target itself already names the first slot of each pool.
-    let extra_slots =
-        pools.into_iter().flat_map(|(pool, slots)| (1..slots).map(move |slot| InstanceName { daemon: Daemon::Worker(pool), slot }));
+    let extra_slots = pools
+        .into_iter()
+        .flat_map(|(pool, slots)| (1..slots).map(move |slot| InstanceName { daemon: Daemon::Worker(pool), slot }));
     let wants = extra_slots.map(|name| format!("Wants={}\n", unit_name(name))).collect();
     let manager = config.manager.on.then_some(config.manager.addr);
     let sockets = [
@@ -46,7 +51,8 @@ pub fn drop_ins(config: &Config) -> Vec<DropIn> {
     let mut files = vec![drop_in(TARGET_UNIT, wants)];
     // An empty mount point would look like a node that has lost its log.
     let folders = [config.data_path(), config.raft_path()];
-    let mounts: String = folders.iter().filter_map(|folder| Some(format!("RequiresMountsFor={}\n", quote_path(folder)?))).collect();
+    let mounts: String =
+        folders.iter().filter_map(|folder| Some(format!("RequiresMountsFor={}\n", quote_path(folder)?))).collect();
     let cluster = unit_name(InstanceName { daemon: Daemon::Cluster, slot: 0 });
     files.extend([SUPERVISOR_UNIT, &cluster].map(|unit| drop_in(unit, mounts.clone())));
     for (socket, addresses) in sockets {
@@ -63,7 +69,8 @@ fn quote_path(path: &Path) -> Option<String> {
 }
 
 fn drop_in(unit: &str, body: String) -> DropIn {
-    // With `SourcePath=`, systemctl asks for `daemon-reload` after each edit of the configuration. Services read the file themselves.
+    // With `SourcePath=`, systemctl asks for `daemon-reload` after each edit of the configuration. Services read the
+    // file themselves.
     let source = if unit.ends_with(".service") { String::new() } else { format!("SourcePath={CONFIG_PATH}\n") };
     (
         format!("{unit}.d/{DROP_IN_NAME}"),
@@ -102,9 +109,11 @@ pub fn run(dir: &Path) -> Result<(), GenerateError> {
     config.map(drop).map_err(GenerateError::Config)
 }
 
-/// Version of systemd. 0: unknown. `systemctl --version` does not contact the manager, which is waiting for this generator.
+/// Version of systemd. 0: unknown. `systemctl --version` does not contact the manager, which is waiting for this
+/// generator.
 fn systemd_version() -> u32 {
-    let output = Command::new("systemctl").arg("--version").stdin(Stdio::null()).output().map(|o| o.stdout).unwrap_or_default();
+    let output =
+        Command::new("systemctl").arg("--version").stdin(Stdio::null()).output().map(|o| o.stdout).unwrap_or_default();
     parse_version(&String::from_utf8_lossy(&output))
 }
 
@@ -129,13 +138,17 @@ mod tests {
 
     #[test]
     fn drop_ins_list_all_workers_and_socket_addresses() {
-        let files = drop_ins(&config("addr: tcp://0.0.0.0:6100\nworkers: {channel: 3, push: 2}\nmanager: {on: false}\n"));
+        let files =
+            drop_ins(&config("addr: tcp://0.0.0.0:6100\nworkers: {channel: 3, push: 2}\nmanager: {on: false}\n"));
         let target = file_text(&files, "wukongim.target.d/50-configuration.conf");
         let wants: Vec<&str> = target.lines().filter_map(|l| l.strip_prefix("Wants=")).collect();
         assert_eq!(wants, ["wk-worker-channel@1.service", "wk-worker-channel@2.service", "wk-worker-push@1.service"]);
         assert!(target.contains("SourcePath=/etc/wukongim/wukongim.yaml\n"));
         let gateway = file_text(&files, "wk-gateway.socket.d/50-configuration.conf");
-        assert!(gateway.contains("[Socket]\nListenStream=\nListenStream=0.0.0.0:6100\nListenStream=0.0.0.0:5200\n"), "{gateway}");
+        assert!(
+            gateway.contains("[Socket]\nListenStream=\nListenStream=0.0.0.0:6100\nListenStream=0.0.0.0:5200\n"),
+            "{gateway}"
+        );
         let api = file_text(&files, "wk-api.socket.d/50-configuration.conf");
         assert!(api.ends_with("ListenStream=\nListenStream=127.0.0.1:5001\n"), "no manager: {api}");
     }
@@ -144,13 +157,23 @@ mod tests {
     fn default_config_matches_shipped_units() {
         let files = drop_ins(&config(""));
         assert!(!file_text(&files, "wukongim.target.d/50-configuration.conf").contains("Wants="));
-        let sockets =
-            [("gateway", include_str!("../../../systemd/wk-gateway.socket")), ("api", include_str!("../../../systemd/wk-api.socket"))];
+        let sockets = [
+            ("gateway", include_str!("../../../systemd/wk-gateway.socket")),
+            ("api", include_str!("../../../systemd/wk-api.socket")),
+        ];
         for (socket, shipped) in sockets {
             let generated = file_text(&files, &format!("wk-{socket}.socket.d/50-configuration.conf"));
-            let listen_lines =
-                |text: &str| text.lines().filter(|l| l.starts_with("ListenStream=") && l.len() > 13).map(str::to_owned).collect::<Vec<_>>();
-            assert_eq!(listen_lines(generated), listen_lines(shipped), "the shipped file and the default of the configuration");
+            let listen_lines = |text: &str| {
+                text.lines()
+                    .filter(|l| l.starts_with("ListenStream=") && l.len() > 13)
+                    .map(str::to_owned)
+                    .collect::<Vec<_>>()
+            };
+            assert_eq!(
+                listen_lines(generated),
+                listen_lines(shipped),
+                "the shipped file and the default of the configuration"
+            );
         }
     }
 
@@ -167,7 +190,9 @@ mod tests {
 
     #[test]
     fn newer_settings_need_newer_systemd() {
-        for (text, version) in [("systemd 252 (252.39-1~deb12u1)\n+PAM", 252), ("systemd 257.7", 257), ("", 0), ("systemd", 0)] {
+        for (text, version) in
+            [("systemd 252 (252.39-1~deb12u1)\n+PAM", 252), ("systemd 257.7", 257), ("", 0), ("systemd", 0)]
+        {
             assert_eq!(parse_version(text), version);
         }
         assert_eq!((version_drop_in(252), version_drop_in(0)), (None, None));

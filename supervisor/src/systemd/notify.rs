@@ -1,7 +1,7 @@
 //! Notifications to systemd (`docs/systemd.md` §1), and descriptors that systemd keeps for the supervisor.
 //!
-//! Only the engine sends notifications, so a watchdog ping proves that the engine is running. The control thread requests these pings
-//! ([`run_watchdog_pings`]). Without `NOTIFY_SOCKET`, nothing is sent.
+//! Only the engine sends notifications, so a watchdog ping proves that the engine is running. The control thread
+//! requests these pings ([`run_watchdog_pings`]). Without `NOTIFY_SOCKET`, nothing is sent.
 
 mod messages;
 mod passed_fds;
@@ -31,8 +31,8 @@ const MESSAGES_MAX: usize = 1_024;
 /// Text, and a descriptor that systemd is to keep.
 type Message = (String, Option<OwnedFd>);
 
-/// Makes the engine send watchdog pings, as often as systemd expects them (`watchdog_interval`). Runs on the control thread, so that neither thread
-/// can hang unnoticed. Never returns, and does nothing without a watchdog.
+/// Makes the engine send watchdog pings, as often as systemd expects them (`watchdog_interval`). Runs on the control
+/// thread, so that neither thread can hang unnoticed. Never returns, and does nothing without a watchdog.
 pub async fn run_watchdog_pings(watchdog_interval: Option<Duration>, commands: mpsc::Sender<Command>) {
     let Some(interval) = watchdog_interval else { return std::future::pending().await };
     let mut tick = tokio::time::interval(interval / PINGS_PER_INTERVAL);
@@ -58,12 +58,13 @@ impl Notifier {
             let connected = connect(path);
             connected.inspect_err(|err| tracing::warn!(%err, path, "cannot connect to systemd")).ok()
         });
-        let out = socket.map(|socket| OutputQueue::new("systemd", MESSAGES_MAX, move |message| send_message(&socket, &message)));
+        let out = socket
+            .map(|socket| OutputQueue::new("systemd", MESSAGES_MAX, move |message| send_message(&socket, &message)));
         Self { out, state: NotifyState::default() }
     }
 
-    /// Sends the messages that follow from the state of the node: ready, status, a request for more time. `has_deadline`: the supervisor has set
-    /// a deadline for the operation in progress.
+    /// Sends the messages that follow from the state of the node: ready, status, a request for more time.
+    /// `has_deadline`: the supervisor has set a deadline for the operation in progress.
     pub(crate) fn update(&mut self, snapshot: &Snapshot, has_deadline: bool) {
         if self.out.is_some() {
             let messages = self.state.update(Instant::now(), snapshot, has_deadline);
@@ -88,7 +89,8 @@ impl Notifier {
         }
     }
 
-    /// Reports that a reload has begun. [`Self::notify_reloaded`] must follow, whatever the result is. Before the first READY, nothing is sent.
+    /// Reports that a reload has begun. [`Self::notify_reloaded`] must follow, whatever the result is. Before the first
+    /// READY, nothing is sent.
     pub fn notify_reloading(&mut self) {
         if let Some(message) = self.state.reloading(monotonic_us()) {
             self.send(message);
@@ -133,20 +135,24 @@ fn send_message(socket: &UnixDatagram, (text, fd): &Message) {
     let fds: Vec<RawFd> = fd.iter().map(AsRawFd::as_raw_fd).collect();
     let rights = [ControlMessage::ScmRights(&fds)];
     let control = if fds.is_empty() { &[][..] } else { &rights[..] };
-    if let Err(err) = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], control, MsgFlags::MSG_NOSIGNAL, None) {
+    if let Err(err) =
+        sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], control, MsgFlags::MSG_NOSIGNAL, None)
+    {
         tracing::warn!(%err, text, "systemd not told");
     }
 }
 
 /// Asks systemd for more time while the engine is not running: before its start or after its end.
 pub fn extend_timeout(env: &Env) {
-    let result = env.get("NOTIFY_SOCKET").map(|path| connect(path)?.send(messages::extend_timeout_message().as_bytes()));
+    let result =
+        env.get("NOTIFY_SOCKET").map(|path| connect(path)?.send(messages::extend_timeout_message().as_bytes()));
     if let Some(Err(err)) = result {
         tracing::warn!(%err, "systemd was not asked for more time");
     }
 }
 
-/// Watchdog interval that systemd expects from this process (`WATCHDOG_USEC`). `None` if it is meant for another process.
+/// Watchdog interval that systemd expects from this process (`WATCHDOG_USEC`). `None` if it is meant for another
+/// process.
 pub fn watchdog_interval(env: &Env) -> Option<Duration> {
     let is_for_us = env.get("WATCHDOG_PID").is_none_or(|pid| pid == std::process::id().to_string());
     let interval = Duration::from_micros(env.get("WATCHDOG_USEC")?.parse().ok()?);
@@ -171,13 +177,17 @@ mod tests {
     fn watchdog_applies_only_to_own_pid() {
         let env = |pairs: &[(&str, &str)]| Env::from_pairs(pairs.iter().copied());
         let own_pid = std::process::id().to_string();
-        assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", &own_pid)])), Some(Duration::from_secs(3)));
+        assert_eq!(
+            watchdog_interval(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", &own_pid)])),
+            Some(Duration::from_secs(3))
+        );
         assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "3000000"), ("WATCHDOG_PID", "1")])), None);
         assert_eq!(watchdog_interval(&env(&[("WATCHDOG_USEC", "0")])), None);
         assert_eq!(watchdog_interval(&env(&[])), None);
     }
 
-    /// Row 34 of the fault catalogue: if the control thread hangs, it requests no pings, and if the engine hangs, it sends none.
+    /// Row 34 of the fault catalogue: if the control thread hangs, it requests no pings, and if the engine hangs, it
+    /// sends none.
     #[tokio::test(start_paused = true)]
     async fn control_thread_requests_engine_pings() {
         let (started_at, (commands, mut commands_rx)) = (tokio::time::Instant::now(), mpsc::channel(8));

@@ -10,7 +10,8 @@ use crate::table::backoff::Time;
 pub struct ActivitySample {
     /// Activity since its start, in units of 1 ms of CPU or 64 KiB read or written. Only differences are meaningful.
     pub units: u64,
-    /// Whether one of its threads waits in the kernel, mostly for a disk. This is the only sign of progress while a process syncs a file.
+    /// Whether one of its threads waits in the kernel, mostly for a disk. This is the only sign of progress while a
+    /// process syncs a file.
     pub in_io_wait: bool,
 }
 

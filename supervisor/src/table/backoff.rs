@@ -27,7 +27,8 @@ fn jittered(policy: &BackoffPolicy, delay: Duration, random: f64) -> Duration {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backoff {
     crashes: u32,
-    /// Crashes since the instance last ran stably. Each crash counts once here, while [`Self::crashes`] counts a heavy one twice.
+    /// Crashes since the instance last ran stably. Each crash counts once here, while [`Self::crashes`] counts a heavy
+    /// one twice.
     #[serde(default)]
     #[serde(rename = "in_a_row")]
     consecutive_crashes: u32,
@@ -67,7 +68,8 @@ impl Backoff {
         if self.recent_crashes.len() > CRASH_LOOP_COUNT {
             self.recent_crashes.pop_front();
         }
-        let within_window = self.recent_crashes.front().is_some_and(|first| crash.at.saturating_sub(*first) < CRASH_LOOP_WINDOW);
+        let within_window =
+            self.recent_crashes.front().is_some_and(|first| crash.at.saturating_sub(*first) < CRASH_LOOP_WINDOW);
         if within_window && self.recent_crashes.len() == CRASH_LOOP_COUNT {
             self.loop_started_at.get_or_insert(crash.at);
         }
@@ -80,8 +82,8 @@ impl Backoff {
         *self = Self::default();
     }
 
-    /// Start of the present crash loop. A loop begins with five crashes within a minute and ends when the instance has been Ready for long
-    /// enough. It does not end just because the delays between restarts have grown.
+    /// Start of the present crash loop. A loop begins with five crashes within a minute and ends when the instance has
+    /// been Ready for long enough. It does not end just because the delays between restarts have grown.
     pub fn crash_loop_since(&self) -> Option<Time> {
         self.loop_started_at
     }
@@ -135,7 +137,12 @@ mod tests {
     }
 
     fn crash(at: u64, ready_for: Option<u64>) -> Crash {
-        Crash { at: Duration::from_secs(at), ready_for: ready_for.map(Duration::from_secs), is_severe: false, jitter: 0.0 }
+        Crash {
+            at: Duration::from_secs(at),
+            ready_for: ready_for.map(Duration::from_secs),
+            is_severe: false,
+            jitter: 0.0,
+        }
     }
 
     #[test]
@@ -179,7 +186,10 @@ mod tests {
         for n in 1..10 {
             backoff.on_crash(crash(5 + 30 * n, Some(1)), &POLICY);
         }
-        assert_eq!((backoff.crash_loop_since(), backoff.crash_loop_end(Some(secs(290)), &POLICY)), (Some(secs(5)), Some(secs(350))));
+        assert_eq!(
+            (backoff.crash_loop_since(), backoff.crash_loop_end(Some(secs(290)), &POLICY)),
+            (Some(secs(5)), Some(secs(350)))
+        );
         backoff.on_crash(crash(400, Some(61)), &POLICY);
         assert_eq!(
             (backoff.crash_loop_since(), backoff.crash_loop_end(Some(secs(400)), &POLICY)),
@@ -190,8 +200,12 @@ mod tests {
 
     #[test]
     fn huge_values_saturate_at_the_cap() {
-        let huge = BackoffPolicy { base: Exact(secs(3600)), factor: Exact(100.0), cap: Exact(secs(86_400)), ..POLICY.clone() };
-        assert_eq!([1, 2, 3, 4, u32::MAX].map(|n| delay(&huge, n)), [secs(0), secs(3600), secs(86_400), secs(86_400), secs(86_400)]);
+        let huge =
+            BackoffPolicy { base: Exact(secs(3600)), factor: Exact(100.0), cap: Exact(secs(86_400)), ..POLICY.clone() };
+        assert_eq!(
+            [1, 2, 3, 4, u32::MAX].map(|n| delay(&huge, n)),
+            [secs(0), secs(3600), secs(86_400), secs(86_400), secs(86_400)]
+        );
         let constant = BackoffPolicy { factor: Exact(1.0), ..POLICY.clone() };
         assert_eq!([2, 3, u32::MAX].map(|n| delay(&constant, n)), [BASE; 3]);
         assert_eq!(jittered(&BackoffPolicy { jitter: Exact(1.0), ..POLICY.clone() }, secs(86_400), 1.0), secs(172_800));

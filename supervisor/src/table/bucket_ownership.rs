@@ -1,6 +1,7 @@
-//! Tracks which slots own the *buckets* of a pool, the partitions of its work. `slots` is the wanted number of owners, and the *owner count* is
-//! the published number. [`wk_node::assignment`] decides when that count changes. This file tells that module which daemons are ready, and which
-//! have acknowledged the current *epoch* (version) of the node table.
+//! Tracks which slots own the *buckets* of a pool, the partitions of its work. `slots` is the wanted number of owners,
+//! and the *owner count* is the published number. [`wk_node::assignment`] decides when that count changes. This file
+//! tells that module which daemons are ready, and which have acknowledged the current *epoch* (version) of the node
+//! table.
 
 use wk_node::assignment::{Assignments, DesiredSlots, MoveProgress, NodeState};
 use wk_types::{Daemon, InstanceName};
@@ -54,8 +55,8 @@ impl BucketOwners {
         self.assignments.pending_move().map(|(pool, to)| (pool, *to))
     }
 
-    /// Number of slots of a pool after the current move, and whether the move is in its second step. The number is 0 if no buckets of this
-    /// pool are moving.
+    /// Number of slots of a pool after the current move, and whether the move is in its second step. The number is 0 if
+    /// no buckets of this pool are moving.
     pub(super) fn move_target(&self, pool: Daemon) -> (u16, bool) {
         self.assignments.next_slots(pool).map_or((0, false), |(slots, held)| (*slots, held))
     }
@@ -79,12 +80,17 @@ impl ProcessTable {
 
     /// Sets the owner counts to the wanted numbers. Only for a node that is down.
     pub(super) fn reset_owners(&mut self) {
-        let assignments =
-            self.spec.daemons.keys().flat_map(|host| self.spec.daemons_in_process(*host).map(|pool| (pool, self.slots(*host)))).collect();
+        let assignments = self
+            .spec
+            .daemons
+            .keys()
+            .flat_map(|host| self.spec.daemons_in_process(*host).map(|pool| (pool, self.slots(*host))))
+            .collect();
         self.bucket_owners.set(assignments);
     }
 
-    /// Slots of a daemon that need a process: those that are wanted, those that own buckets, and those that are about to.
+    /// Slots of a daemon that need a process: those that are wanted, those that own buckets, and those that are about
+    /// to.
     pub(super) fn slots_needed(&self, host: Daemon) -> u16 {
         let assignments = self.spec.daemons_in_process(host).map(|pool| self.owner_count(pool));
         let next = self.current_move(host).map(|(_, to)| to);
@@ -93,7 +99,9 @@ impl ProcessTable {
 
     /// The pool of this daemon whose buckets move, with its future number of slots.
     fn current_move(&self, host: Daemon) -> Option<(Daemon, u16)> {
-        self.bucket_owners.current_move().filter(|(moving, _)| self.spec.daemons_in_process(host).any(|pool| pool == *moving))
+        self.bucket_owners
+            .current_move()
+            .filter(|(moving, _)| self.spec.daemons_in_process(host).any(|pool| pool == *moving))
     }
 
     /// Whether the published owner count is the wanted one.
@@ -132,7 +140,12 @@ impl ProcessTable {
             return false;
         }
         let unacked: Vec<InstanceName> = self.unacked_instances().collect();
-        let observed = NodeState { now, admitted: self.admitted, quiescing: self.ops.is_quiescing(), epoch_applied: unacked.is_empty() };
+        let observed = NodeState {
+            now,
+            admitted: self.admitted,
+            quiescing: self.ops.is_quiescing(),
+            epoch_applied: unacked.is_empty(),
+        };
         let outcome = self.bucket_owners.advance(observed, changes);
         if let MoveProgress::Cancelled(pool) = outcome {
             self.report_cancelled_move(pool, &unacked);
@@ -142,7 +155,8 @@ impl ProcessTable {
 
     /// Pools whose owner count differs from the wanted one.
     fn pending_changes(&self) -> impl Iterator<Item = DesiredSlots<u16>> + '_ {
-        let pools = self.spec.daemons.keys().flat_map(|host| self.spec.daemons_in_process(*host).map(|pool| (*host, pool)));
+        let pools =
+            self.spec.daemons.keys().flat_map(|host| self.spec.daemons_in_process(*host).map(|pool| (*host, pool)));
         pools.filter(|(host, pool)| self.owner_count(*pool) != self.active_slots(*host)).map(|(host, pool)| {
             let slots = self.active_slots(host);
             let ready = |slot| self.instances.get(&InstanceName { daemon: host, slot }).is_some_and(Instance::is_ready);
@@ -152,7 +166,8 @@ impl ProcessTable {
 
     fn report_cancelled_move(&mut self, pool: Daemon, unacked: &[InstanceName]) {
         let unacked: Vec<String> = unacked.iter().map(ToString::to_string).collect();
-        let text = format!("buckets of {pool} do not move yet: {} did not get ready for it; tried again", unacked.join(", "));
+        let text =
+            format!("buckets of {pool} do not move yet: {} did not get ready for it; tried again", unacked.join(", "));
         let op_ids: Vec<u64> = self.ops.running().iter().filter(|o| o.locks().contains(&pool)).map(Op::id).collect();
         for op in op_ids {
             self.emit_op_text(op, None, text.clone());

@@ -50,7 +50,8 @@ pub enum Cause {
     Hang(Cow<'static, str>),
     /// The health socket was answered by another process.
     Identity(String),
-    /// The process ended with exit code 0 before it was ready, and left another process behind, as programs do that move to the background.
+    /// The process ended with exit code 0 before it was ready, and left another process behind, as programs do that
+    /// move to the background.
     Daemonised,
     /// The daemon reported that it cannot take work, for longer than its policy allows.
     Unready,
@@ -69,7 +70,8 @@ impl Cause {
 
     /// Whether the next delay is longer by one more step.
     pub fn is_severe(&self) -> bool {
-        // A SIGKILL from outside can have any reason, such as an operator or a test. Only known faults get the longer delay.
+        // A SIGKILL from outside can have any reason, such as an operator or a test. Only known faults get the longer
+        // delay.
         matches!(self, Self::Hang(_) | Self::Exit(Exit::OutOfMemory))
     }
 
@@ -108,7 +110,9 @@ impl fmt::Display for Exit {
             Self::Code(75) => f.write_str("exit 75 (temporary failure)"),
             Self::Code(77) => f.write_str("exit 77 (permission denied)"),
             Self::Code(78) => f.write_str("exit 78 (configuration refused)"),
-            _ if *self == Self::FAILOVER_RESTART => f.write_str("begins anew, because other nodes have gone on without it"),
+            _ if *self == Self::FAILOVER_RESTART => {
+                f.write_str("begins anew, because other nodes have gone on without it")
+            }
             Self::Code(code) => write!(f, "exit {code}"),
             Self::Signal { signal, core } => {
                 let name = signal_name(*signal);
@@ -122,7 +126,8 @@ impl fmt::Display for Exit {
 
 /// Name to print after the number of a signal: ` (KILL)`. Empty if it has none.
 fn signal_name(signal: i32) -> String {
-    Signal::try_from(signal).map_or_else(|_| String::new(), |signal| format!(" ({})", signal.as_str().trim_start_matches("SIG")))
+    Signal::try_from(signal)
+        .map_or_else(|_| String::new(), |signal| format!(" ({})", signal.as_str().trim_start_matches("SIG")))
 }
 
 /// Signal that the supervisor has sent on request: for `wkctl signal`, the manager or the demo.
@@ -152,7 +157,9 @@ impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             // The sender of these signals is unknown. For a known one, see `LastExit::text`.
-            Self::Exit(Exit::Signal { signal: 9, .. }) => f.write_str("signal 9 (KILL, not ours, perhaps out of memory)"),
+            Self::Exit(Exit::Signal { signal: 9, .. }) => {
+                f.write_str("signal 9 (KILL, not ours, perhaps out of memory)")
+            }
             Self::Exit(Exit::Signal { signal: 15, .. }) => f.write_str("signal 15 (TERM, not ours)"),
             Self::Exit(exit) => exit.fmt(f),
             Self::Spawn { text, .. } => f.write_str(text),

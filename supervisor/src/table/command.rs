@@ -1,9 +1,10 @@
 //! Turns commands into operations: resolves names, handles conflicts, refuses invalid requests.
 //!
-//! An operation locks the daemons that it changes. A request that needs a locked daemon waits in one bounded queue, in the order of
-//! arrival. Exceptions: an identical request joins the running operation. A stop cancels conflicting starts, rolling restarts (*rolls*) and
-//! pool resizes (*scales*), and a cancelled start is rolled back. A scale and a roll of one pool run together, since both only change the
-//! desired state. A later scale of a pool replaces an earlier one.
+//! An operation locks the daemons that it changes. A request that needs a locked daemon waits in one bounded queue, in
+//! the order of arrival. Exceptions: an identical request joins the running operation. A stop cancels conflicting
+//! starts, rolling restarts (*rolls*) and pool resizes (*scales*), and a cancelled start is rolled back. A scale and a
+//! roll of one pool run together, since both only change the desired state. A later scale of a pool replaces an earlier
+//! one.
 
 use std::collections::BTreeSet;
 
@@ -58,18 +59,26 @@ impl ProcessTable {
                 }
                 self.stop_targets(request, targets)
             }
-            OpKind::Restart | OpKind::Roll => match targets.iter().find(|n| !self.is_wanted(**n) && !request.is_whole_node()) {
-                Some(name) => Err(Refusal::new(Exit::Usage, format!("{name} is not running; use start"))),
-                None if request.is_whole_node() && request.kind == OpKind::Roll => {
-                    let running = targets.into_iter().filter(|n| self.is_wanted(*n)).collect();
-                    self.check_surge(request, &running).map(|()| running)
+            OpKind::Restart | OpKind::Roll => {
+                match targets.iter().find(|n| !self.is_wanted(**n) && !request.is_whole_node()) {
+                    Some(name) => Err(Refusal::new(Exit::Usage, format!("{name} is not running; use start"))),
+                    None if request.is_whole_node() && request.kind == OpKind::Roll => {
+                        let running = targets.into_iter().filter(|n| self.is_wanted(*n)).collect();
+                        self.check_surge(request, &running).map(|()| running)
+                    }
+                    None if request.kind == OpKind::Restart
+                        && !request.is_whole_node()
+                        && targets.iter().all(|n| self.held.contains(n)) =>
+                    {
+                        let names = targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+                        Err(Refusal::new(
+                            Exit::Usage,
+                            format!("nothing was restarted, {names} is held; `wkctl unhold {names}` first"),
+                        ))
+                    }
+                    None => self.check_surge(request, &targets).map(|()| targets),
                 }
-                None if request.kind == OpKind::Restart && !request.is_whole_node() && targets.iter().all(|n| self.held.contains(n)) => {
-                    let names = targets.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-                    Err(Refusal::new(Exit::Usage, format!("nothing was restarted, {names} is held; `wkctl unhold {names}` first")))
-                }
-                None => self.check_surge(request, &targets).map(|()| targets),
-            },
+            }
             OpKind::Scale(daemon, slots) => self.check_scale(daemon, slots).map(|()| BTreeSet::new()),
         }
     }
@@ -113,14 +122,15 @@ impl ProcessTable {
         Ok(found)
     }
 
-    /// Joins an existing operation that has the same idempotency key, or that is an identical start, stop or scale. A repeated stop can
-    /// shorten the deadlines.
+    /// Joins an existing operation that has the same idempotency key, or that is an identical start, stop or scale. A
+    /// repeated stop can shorten the deadlines.
     fn join_existing(&mut self, now: Time, request: &Request) -> Option<u64> {
         let is_same = |other: &Request| {
             let (new, old) = (&request.params, &other.params);
             let same_key = !new.idempotency_key.is_empty() && old.idempotency_key == new.idempotency_key;
-            let is_identical =
-                other.kind == request.kind && old.names == new.names && !matches!(request.kind, OpKind::Restart | OpKind::Roll);
+            let is_identical = other.kind == request.kind
+                && old.names == new.names
+                && !matches!(request.kind, OpKind::Restart | OpKind::Roll);
             same_key || is_identical
         };
         if let Some(waiting) = self.ops.waiting().iter().find(|w| is_same(&w.request)) {
@@ -169,11 +179,13 @@ impl ProcessTable {
     }
 
     fn end_unstarted_op(&mut self, id: u64, exit: Exit, message: String) {
-        let op_result = OpResult { exit, message, timing: None, stops: Vec::new(), quiesce_report: None, failed: Vec::new() };
+        let op_result =
+            OpResult { exit, message, timing: None, stops: Vec::new(), quiesce_report: None, failed: Vec::new() };
         self.actions.push(Action::OpEnd(id, Box::new(op_result)));
     }
 
-    /// Cancels the operations that this request overrides. Returns a conflicting operation that remains, if there is one.
+    /// Cancels the operations that this request overrides. Returns a conflicting operation that remains, if there is
+    /// one.
     fn cancel_conflicts(&mut self, now: Time, request: &Request, locks: &BTreeSet<Daemon>) -> Option<(u64, OpKind)> {
         for op in self.ops.running().to_vec() {
             if op.locks().is_disjoint(locks) {
@@ -181,7 +193,8 @@ impl ProcessTable {
             }
             match (request.kind, op.kind()) {
                 (OpKind::Stop, OpKind::Start | OpKind::Restart | OpKind::Roll | OpKind::Scale(..)) => {
-                    // If the cancel is refused, the operation is already taking the daemons down, so the request waits for it.
+                    // If the cancel is refused, the operation is already taking the daemons down, so the request waits
+                    // for it.
                     drop(self.cancel(now, op.id, "stop"));
                 }
                 (OpKind::Scale(new, _), OpKind::Scale(old, _)) if new == old => {
@@ -243,22 +256,29 @@ impl ProcessTable {
                 Ok("it had failed already".into())
             }
             Phase::Roll(_) | Phase::Scale => {
-                self.close_op(id, Exit::Cancelled, format!("{message}; what was begun is finished, the rest is left as it is"));
+                self.close_op(
+                    id,
+                    Exit::Cancelled,
+                    format!("{message}; what was begun is finished, the rest is left as it is"),
+                );
                 Ok("what was begun is finished, the rest is left as it is".into())
             }
             Phase::Rollback => Err(Refusal::new(Exit::Usage, format!("operation {id} is being rolled back already"))),
-            Phase::Quiesce { .. } | Phase::Drain { .. } => {
-                Err(Refusal::new(Exit::Usage, format!("operation {id} is already stopping processes; `wkctl start` brings them back")))
-            }
+            Phase::Quiesce { .. } | Phase::Drain { .. } => Err(Refusal::new(
+                Exit::Usage,
+                format!("operation {id} is already stopping processes; `wkctl start` brings them back"),
+            )),
         }
         .inspect(|_| tracing::debug!(?now, id, actor, "operation cancelled"))
     }
 
-    /// Instances to start: the named ones, and stopped ones that they require. Instances that are ready stay as they are.
+    /// Instances to start: the named ones, and stopped ones that they require. Instances that are ready stay as they
+    /// are.
     fn start_targets(&self, named: &BTreeSet<InstanceName>) -> BTreeSet<InstanceName> {
         let is_required = |name: &InstanceName| named.iter().any(|n| self.spec.depends_on(n.daemon, name.daemon));
         let is_target = |n: &&InstanceName| named.contains(n) || (is_required(n) && self.stopped.contains(n));
-        let is_running = |n: &&InstanceName| self.is_wanted(**n) && self.instances.get(n).is_some_and(Instance::is_ready);
+        let is_running =
+            |n: &&InstanceName| self.is_wanted(**n) && self.instances.get(n).is_some_and(Instance::is_ready);
         self.instances.keys().filter(is_target).filter(|n| !is_running(n)).copied().collect()
     }
 
@@ -277,26 +297,41 @@ impl ProcessTable {
         }
     }
 
-    fn stop_targets(&self, request: &Request, mut targets: BTreeSet<InstanceName>) -> Result<BTreeSet<InstanceName>, Refusal> {
+    fn stop_targets(
+        &self,
+        request: &Request,
+        mut targets: BTreeSet<InstanceName>,
+    ) -> Result<BTreeSet<InstanceName>, Refusal> {
         if request.is_whole_node() {
             return Ok(targets);
         }
         if let Some(name) = targets.iter().find(|n| self.held.contains(n)) {
             return Err(Refusal::new(Exit::Usage, format!("{name} is held; `wkctl unhold {name}` first")));
         }
-        let is_fully_stopped =
-            |daemon: Daemon| self.instances.keys().filter(|n| n.daemon == daemon && self.is_wanted(**n)).all(|n| targets.contains(n));
-        let stopping: Vec<Daemon> =
-            self.spec.daemons.keys().copied().filter(|d| targets.iter().any(|n| n.daemon == *d) && is_fully_stopped(*d)).collect();
+        let is_fully_stopped = |daemon: Daemon| {
+            self.instances.keys().filter(|n| n.daemon == daemon && self.is_wanted(**n)).all(|n| targets.contains(n))
+        };
+        let stopping: Vec<Daemon> = self
+            .spec
+            .daemons
+            .keys()
+            .copied()
+            .filter(|d| targets.iter().any(|n| n.daemon == *d) && is_fully_stopped(*d))
+            .collect();
         let dependents: Vec<InstanceName> = self
             .instances
             .keys()
-            .filter(|n| self.is_wanted(**n) && !targets.contains(n) && stopping.iter().any(|d| self.spec.depends_on(n.daemon, *d)))
+            .filter(|n| {
+                self.is_wanted(**n)
+                    && !targets.contains(n)
+                    && stopping.iter().any(|d| self.spec.depends_on(n.daemon, *d))
+            })
             .copied()
             .collect();
         if !dependents.is_empty() && !request.params.cascade && !request.params.force_alone {
             let list: Vec<String> = dependents.iter().map(ToString::to_string).collect();
-            let text = format!("{} need it; --cascade stops them first, --force-alone leaves them running", list.join(", "));
+            let text =
+                format!("{} need it; --cascade stops them first, --force-alone leaves them running", list.join(", "));
             return Err(Refusal::new(Exit::Usage, text));
         }
         if request.params.cascade {
@@ -318,7 +353,8 @@ impl ProcessTable {
         Ok(())
     }
 
-    /// Changes the number of wanted slots. Returns the new instances. They get their part of the pool's work when they are ready ([`super::shares`]).
+    /// Changes the number of wanted slots. Returns the new instances. They get their part of the pool's work when they
+    /// are ready ([`super::shares`]).
     pub(super) fn rescale(&mut self, daemon: Daemon, slots: u16) -> BTreeSet<InstanceName> {
         let is_stopped = self.instances.keys().filter(|n| n.daemon == daemon).all(|n| self.stopped.contains(n));
         self.slots.insert(daemon, slots);

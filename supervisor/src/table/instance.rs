@@ -1,4 +1,5 @@
-//! State of one instance (a numbered slot of a daemon) and of its process. Each start of the process is a new *generation*.
+//! State of one instance (a numbered slot of a daemon) and of its process. Each start of the process is a new
+//! *generation*.
 
 use std::time::Duration;
 
@@ -118,7 +119,8 @@ pub struct LiveProcess {
     #[serde(default)]
     #[serde(rename = "reads")]
     pub config_fingerprint: Option<u64>,
-    /// Time at which it began to report that it cannot take work. Only set if its policy restarts it for that (`unreadyRestart`).
+    /// Time at which it began to report that it cannot take work. Only set if its policy restarts it for that
+    /// (`unreadyRestart`).
     #[serde(default)]
     #[serde(rename = "unready")]
     pub unready_since: Option<Time>,
@@ -126,7 +128,8 @@ pub struct LiveProcess {
     #[serde(default)]
     #[serde(rename = "lost")]
     pub not_serving_since: Option<Time>,
-    /// External condition that the starting daemon waits for, as text. Empty: none. The start has no deadline during this wait.
+    /// External condition that the starting daemon waits for, as text. Empty: none. The start has no deadline during
+    /// this wait.
     #[serde(default)]
     #[serde(rename = "waits")]
     pub wait_reason: String,
@@ -140,7 +143,8 @@ pub struct LiveProcess {
     /// Reexec inside this process.
     #[serde(skip)]
     pub reexec: Option<ReexecStatus>,
-    /// Highest epoch of the node table that it has acknowledged. Not saved, because the daemon reports it again to the next supervisor.
+    /// Highest epoch of the node table that it has acknowledged. Not saved, because the daemon reports it again to the
+    /// next supervisor.
     #[serde(skip)]
     pub acked_epoch: u64,
 }
@@ -153,7 +157,8 @@ impl LiveProcess {
         Self { pid, incarnation, times, progress: ProgressTracker::new(spawn), ..Self::default() }
     }
 
-    /// Prepares a process that is taken over at `now`. State that only the process itself knows is reset, and queried again.
+    /// Prepares a process that is taken over at `now`. State that only the process itself knows is reset, and queried
+    /// again.
     pub(super) fn adopt(&mut self, now: Time) {
         self.serving = false;
         self.misses = 0;
@@ -301,7 +306,8 @@ impl Instance {
 
     /// When its crash loop ends, if it stays ready.
     pub(super) fn crash_loop_end(&self, spec: &NodeSpec) -> Option<Time> {
-        self.backoff.crash_loop_end(self.process.as_ref().and_then(|p| p.times.ready), &spec.policy(self.name.daemon).backoff)
+        self.backoff
+            .crash_loop_end(self.process.as_ref().and_then(|p| p.times.ready), &spec.policy(self.name.daemon).backoff)
     }
 
     /// Whether a process exists or is being started.
@@ -330,7 +336,10 @@ impl Instance {
     pub fn reset_backoff(&mut self) {
         self.backoff.clear();
         self.start_crashes = 0;
-        if matches!(self.inactive_state, InactiveState::Backoff { .. } | InactiveState::Failed(_) | InactiveState::Exited) {
+        if matches!(
+            self.inactive_state,
+            InactiveState::Backoff { .. } | InactiveState::Failed(_) | InactiveState::Exited
+        ) {
             self.inactive_state = InactiveState::Idle;
         }
     }

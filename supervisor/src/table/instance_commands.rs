@@ -11,8 +11,8 @@ use crate::table::backoff::Time;
 use crate::table::cause::SentSignal;
 
 impl ProcessTable {
-    /// Puts the named instances on hold: they are not restarted when they end, not killed when they hang, and skipped by rolling restarts.
-    /// Returns these instances.
+    /// Puts the named instances on hold: they are not restarted when they end, not killed when they hang, and skipped
+    /// by rolling restarts. Returns these instances.
     ///
     /// # Errors
     /// Unknown names (exit code 4).
@@ -40,7 +40,8 @@ impl ProcessTable {
         let mut changed = Vec::new();
         for name in found {
             let Some(instance) = self.instances.get_mut(&name) else { continue };
-            let had_crashes = instance.restarts > 0 || !matches!(instance.inactive_state, InactiveState::Idle | InactiveState::Spawning);
+            let had_crashes = instance.restarts > 0
+                || !matches!(instance.inactive_state, InactiveState::Idle | InactiveState::Spawning);
             instance.reset_backoff();
             instance.restarts = 0;
             instance.last_restart = None;
@@ -66,22 +67,27 @@ impl ProcessTable {
         }
     }
 
-    /// Records a signal that was sent on request, so that the end of the process can name the sender. No later signal replaces a SIGKILL.
+    /// Records a signal that was sent on request, so that the end of the process can name the sender. No later signal
+    /// replaces a SIGKILL.
     pub fn record_signal(&mut self, name: InstanceName, sent_signal: SentSignal) {
         let process = self.instances.get_mut(&name).and_then(|i| i.process.as_mut());
-        if let Some(process) = process.filter(|p| p.sent_signal.as_ref().is_none_or(|earlier| earlier.signal != libc::SIGKILL)) {
+        if let Some(process) =
+            process.filter(|p| p.sent_signal.as_ref().is_none_or(|earlier| earlier.signal != libc::SIGKILL))
+        {
             process.sent_signal = Some(sent_signal);
         }
     }
 
-    /// Records that an operator kills this process. The next process starts after `restart_delay`, and the backoff does not grow.
+    /// Records that an operator kills this process. The next process starts after `restart_delay`, and the backoff does
+    /// not grow.
     pub fn record_kill(&mut self, name: InstanceName, restart_delay: Duration) {
         if let Some(instance) = self.instances.get_mut(&name) {
             instance.operator_kill = Some((instance.generation, restart_delay));
         }
     }
 
-    /// Applies new policies, deadlines and pool sizes. A pool size set by a command stays until this value changes in the configuration.
+    /// Applies new policies, deadlines and pool sizes. A pool size set by a command stays until this value changes in
+    /// the configuration.
     pub fn reconfigure(&mut self, spec: NodeSpec, configured_slots: BTreeMap<Daemon, u16>) {
         self.spec = spec;
         for (daemon, slots) in &configured_slots {
@@ -92,11 +98,13 @@ impl ProcessTable {
         self.configured_slots = configured_slots;
     }
 
-    /// Ends processes that are still starting, so that they start again with the new configuration. Returns their names.
+    /// Ends processes that are still starting, so that they start again with the new configuration. Returns their
+    /// names.
     pub fn restart_starting(&mut self, now: Time, names: &[InstanceName]) -> Vec<InstanceName> {
         let is_awaited = |name: &&InstanceName| {
             let process = self.instances.get(name).and_then(|i| i.process.as_ref());
-            let starting = process.is_some_and(|process| process.times.ready.is_none() && process.termination.is_none());
+            let starting =
+                process.is_some_and(|process| process.times.ready.is_none() && process.termination.is_none());
             starting && !self.held.contains(name) && self.ops.running().iter().any(|op| op.is_starting(**name))
         };
         let found: Vec<InstanceName> = names.iter().filter(is_awaited).copied().collect();
@@ -114,7 +122,9 @@ impl ProcessTable {
 
     /// Pool sizes that a command has set and that differ from the configuration.
     pub fn slot_overrides(&self) -> BTreeMap<Daemon, u16> {
-        let differs = |(daemon, slots): (&Daemon, &u16)| (self.configured_slots.get(daemon) != Some(slots)).then_some((*daemon, *slots));
+        let differs = |(daemon, slots): (&Daemon, &u16)| {
+            (self.configured_slots.get(daemon) != Some(slots)).then_some((*daemon, *slots))
+        };
         self.slots.iter().filter_map(differs).collect()
     }
 

@@ -1,5 +1,5 @@
-//! Operations: start, stop, restart, roll, scale. They continue when their callers disconnect. Operations on different daemons run in
-//! parallel. Operations on the same daemon wait for each other ([`super::command`]).
+//! Operations: start, stop, restart, roll, scale. They continue when their callers disconnect. Operations on different
+//! daemons run in parallel. Operations on the same daemon wait for each other ([`super::command`]).
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,8 @@ use wk_types::{Daemon, Exit, InstanceName};
 
 use super::phase::Phase;
 use super::{
-    Action, InFlightCounts, InactiveState, Instance, OpKind, OpResult, ProcessTable, Request, State, StopOutcome, TerminationStep,
+    Action, InFlightCounts, InactiveState, Instance, OpKind, OpResult, ProcessTable, Request, State, StopOutcome,
+    TerminationStep,
 };
 use crate::observe::timing::StartTiming;
 use crate::resource_limits::{CLOSE_DEADLINE, FAST_DEADLINE, OPTIONAL_GRACE, QUIESCE_DEADLINE, START_ATTEMPTS};
@@ -70,7 +71,8 @@ impl Op {
 
     /// Whether the whole node (or everything this operation started) is going down, so that no clients are admitted.
     pub(super) fn is_taking_node_down(&self) -> bool {
-        let rollback = matches!(self.phase, Phase::Rollback | Phase::Failing { rollback: true, .. }) && !self.keeps_admitting;
+        let rollback =
+            matches!(self.phase, Phase::Rollback | Phase::Failing { rollback: true, .. }) && !self.keeps_admitting;
         (rollback || matches!(self.phase, Phase::Quiesce { .. } | Phase::Drain { .. })) && self.is_whole_node()
     }
 
@@ -113,7 +115,9 @@ impl ProcessTable {
         let (kind, fast) = (request.kind, request.params.fast);
         let phase = match kind {
             OpKind::Start => Phase::Start { required_ready_at: None },
-            OpKind::Restart | OpKind::Roll if !request.is_stop_then_start() => Phase::Roll(self.new_roll(&request, &targets)),
+            OpKind::Restart | OpKind::Roll if !request.is_stop_then_start() => {
+                Phase::Roll(self.new_roll(&request, &targets))
+            }
             OpKind::Stop | OpKind::Restart | OpKind::Roll => self.first_stop_phase(now, &request),
             OpKind::Scale(..) => Phase::Scale,
         };
@@ -157,7 +161,8 @@ impl ProcessTable {
         self.instances.values().any(|i| i.process.as_ref().is_some_and(|p| p.admitted))
     }
 
-    /// First phase of a stop. If the whole node stops while it serves clients, it first quiesces: it finishes the accepted work.
+    /// First phase of a stop. If the whole node stops while it serves clients, it first quiesces: it finishes the
+    /// accepted work.
     fn first_stop_phase(&self, now: Time, request: &Request) -> Phase {
         let then_start = request.kind == OpKind::Restart;
         if request.is_whole_node() && self.is_serving() && !request.params.now {
@@ -168,7 +173,8 @@ impl ProcessTable {
         }
     }
 
-    /// Records the latest count of work in flight. `done`: nothing is left to wait for. Daemons that are already going down are not counted.
+    /// Records the latest count of work in flight. `done`: nothing is left to wait for. Daemons that are already going
+    /// down are not counted.
     pub fn on_quiesce_report(&mut self, now: Time, op: u64, report: InFlightCounts, done: bool) {
         let Some(running) = self.ops.get_mut(op) else { return };
         if let Phase::Quiesce { until, .. } = &mut running.phase {
@@ -196,24 +202,33 @@ impl ProcessTable {
         let targets = op.targets.clone();
         for name in targets {
             let process = self.instances.get_mut(&name).and_then(|i| i.process.as_mut());
-            if let Some(termination) = process.and_then(|p| p.termination.as_mut()).filter(|t| t.step < TerminationStep::Kill) {
+            if let Some(termination) =
+                process.and_then(|p| p.termination.as_mut()).filter(|t| t.step < TerminationStep::Kill)
+            {
                 termination.deadline = if kill_now { now } else { fast_deadline.min(termination.deadline) };
             }
         }
     }
 
-    /// Shortens the deadlines of a full stop that has exceeded its time limit, as a second signal does. A store that is still flushing is
-    /// not killed.
+    /// Shortens the deadlines of a full stop that has exceeded its time limit, as a second signal does. A store that is
+    /// still flushing is not killed.
     pub(super) fn shorten_overdue_stops(&mut self, now: Time) {
-        let overdue: Vec<u64> =
-            self.ops.running().iter().filter(|op| self.stop_overdue_at(op).is_some_and(|at| at <= now)).map(Op::id).collect();
+        let overdue: Vec<u64> = self
+            .ops
+            .running()
+            .iter()
+            .filter(|op| self.stop_overdue_at(op).is_some_and(|at| at <= now))
+            .map(Op::id)
+            .collect();
         for id in overdue {
             let stop_timeout = humantime::format_duration(self.spec.stop_timeout);
             let fast_deadline = FAST_DEADLINE.as_secs();
             self.emit_op_text(
                 id,
                 None,
-                format!("supervisor.stopTimeout ({stop_timeout}) has passed: deadlines of {fast_deadline} s from here on"),
+                format!(
+                    "supervisor.stopTimeout ({stop_timeout}) has passed: deadlines of {fast_deadline} s from here on"
+                ),
             );
             self.shorten_deadlines(now, id, &pb::OpRequest { fast: true, ..Default::default() });
         }
@@ -255,7 +270,8 @@ impl ProcessTable {
             }
             Phase::Rollback => {
                 let Some(stuck) = self.unkillable_if_done(op) else { return false };
-                let suffix = if stuck.is_empty() { String::new() } else { format!("; not killable: {}", stuck.join(", ")) };
+                let suffix =
+                    if stuck.is_empty() { String::new() } else { format!("; not killable: {}", stuck.join(", ")) };
                 self.close_op(op.id, op.result.exit, format!("{}{suffix}", op.result.message));
                 true
             }
@@ -282,8 +298,8 @@ impl ProcessTable {
         self.instances.get(&name).is_some_and(Instance::is_live)
     }
 
-    /// Returns `Some` when all targets have ended, except those that survive SIGKILL. It lists their names. The operation does not wait for
-    /// them, because it would block other operations forever.
+    /// Returns `Some` when all targets have ended, except those that survive SIGKILL. It lists their names. The
+    /// operation does not wait for them, because it would block other operations forever.
     fn unkillable_if_done(&self, op: &Op) -> Option<Vec<String>> {
         op.targets.iter().filter(|n| self.is_live(**n)).map(|n| self.is_stuck(*n).then(|| n.to_string())).collect()
     }
@@ -357,7 +373,8 @@ impl ProcessTable {
         if !grace_expired && !op.targets.iter().all(|n| is_settled(n) || self.start_failure(op, *n).is_some()) {
             return false;
         }
-        let times: Vec<_> = op.targets.iter().filter_map(|n| Some((*n, self.instances.get(n)?.process.as_ref()?.times))).collect();
+        let times: Vec<_> =
+            op.targets.iter().filter_map(|n| Some((*n, self.instances.get(n)?.process.as_ref()?.times))).collect();
         let timing = StartTiming::build(&self.spec, op.started_at, &times);
         self.timing = Some(timing.clone());
         if let Some(op) = self.ops.get_mut(op.id) {
@@ -369,7 +386,11 @@ impl ProcessTable {
             self.close_op(op.id, Exit::Success, "ready".into());
         } else {
             let names: Vec<String> = exited.iter().map(ToString::to_string).collect();
-            self.close_op(op.id, Exit::Success, format!("started; exited with 0 and not restarted by policy: {}", names.join(", ")));
+            self.close_op(
+                op.id,
+                Exit::Success,
+                format!("started; exited with 0 and not restarted by policy: {}", names.join(", ")),
+            );
         }
         true
     }
@@ -433,7 +454,14 @@ impl ProcessTable {
         let views = candidates.iter().filter(|n| is_roll || is_pending(n)).filter_map(|n| self.view(now, *n));
         views
             .take(3)
-            .map(|v| format!("{} {}: {}", v.name, state_name(v.state.into()), if v.reason.is_empty() { "being proved" } else { &v.reason }))
+            .map(|v| {
+                format!(
+                    "{} {}: {}",
+                    v.name,
+                    state_name(v.state.into()),
+                    if v.reason.is_empty() { "being proved" } else { &v.reason }
+                )
+            })
             .collect()
     }
 }

@@ -90,9 +90,14 @@ impl OpQueue {
         Some(self.running.remove(index))
     }
 
-    /// Finds what blocks a request of this kind: a conflicting operation that is running, or an earlier request that still waits.
+    /// Finds what blocks a request of this kind: a conflicting operation that is running, or an earlier request that
+    /// still waits.
     pub(super) fn find_conflict(&self, kind: OpKind, locks: &BTreeSet<Daemon>) -> Option<(u64, OpKind)> {
-        let running = self.running.iter().find(|op| blocks(op, kind) && !op.locks().is_disjoint(locks)).map(|op| (op.id, op.kind()));
+        let running = self
+            .running
+            .iter()
+            .find(|op| blocks(op, kind) && !op.locks().is_disjoint(locks))
+            .map(|op| (op.id, op.kind()));
         running.or_else(|| self.waiting.iter().find(|w| !w.locks.is_disjoint(locks)).map(|w| (w.id, w.request.kind)))
     }
 
@@ -107,7 +112,8 @@ impl OpQueue {
     pub(super) fn pop_unblocked(&mut self) -> Option<QueuedRequest> {
         let mut earlier_locks: BTreeSet<Daemon> = BTreeSet::new();
         let is_unblocked = |next: &QueuedRequest| {
-            let blocked = self.running.iter().any(|op| blocks(op, next.request.kind) && !op.locks().is_disjoint(&next.locks));
+            let blocked =
+                self.running.iter().any(|op| blocks(op, next.request.kind) && !op.locks().is_disjoint(&next.locks));
             let is_unblocked = !blocked && earlier_locks.is_disjoint(&next.locks);
             earlier_locks.extend(&next.locks);
             is_unblocked
@@ -128,5 +134,6 @@ impl OpQueue {
 /// Whether an operation has to end before an overlapping request of this kind can start.
 fn blocks(op: &Op, kind: OpKind) -> bool {
     let partial_roll = matches!(op.phase, Phase::Roll(_));
-    !matches!((kind, op.kind()), (OpKind::Scale(..), _) if partial_roll) && !matches!((kind, op.kind()), (OpKind::Roll, OpKind::Scale(..)))
+    !matches!((kind, op.kind()), (OpKind::Scale(..), _) if partial_roll)
+        && !matches!((kind, op.kind()), (OpKind::Roll, OpKind::Scale(..)))
 }

@@ -1,4 +1,5 @@
-//! Plans dry runs: lists the steps of an operation in order, with times estimated from the last starts. Changes nothing.
+//! Plans dry runs: lists the steps of an operation in order, with times estimated from the last starts. Changes
+//! nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -29,7 +30,12 @@ impl StartEstimates {
             init_times.push(row.exec + row.init);
             handshakes.push(row.handshake);
         }
-        Self(samples.into_iter().map(|(daemon, (init_time, handshake))| (daemon, (median(init_time), median(handshake)))).collect())
+        Self(
+            samples
+                .into_iter()
+                .map(|(daemon, (init_time, handshake))| (daemon, (median(init_time), median(handshake))))
+                .collect(),
+        )
     }
 
     fn ready_after(&self, daemon: Daemon, activated: Duration) -> Option<Duration> {
@@ -37,7 +43,8 @@ impl StartEstimates {
     }
 }
 
-/// One line of a plan. `at`: time since the operation began, `None` if unknown. `reason`: why the step is not taken earlier.
+/// One line of a plan. `at`: time since the operation began, `None` if unknown. `reason`: why the step is not taken
+/// earlier.
 fn step(at: Option<Duration>, action: String, reason: impl Into<String>) -> PlanStep {
     PlanStep { at_us: at.map(micros), action, because: reason.into() }
 }
@@ -64,45 +71,68 @@ impl ProcessTable {
                 if let Some(spawn) = start.steps.iter_mut().find(|s| s.action.starts_with(SPAWN_PREFIX)) {
                     spawn.action = format!("{SPAWN_PREFIX}{}", join_names(targets.iter().copied()));
                 }
-                let restart_steps =
-                    start.steps.into_iter().map(|s| PlanStep { at_us: None, because: format!("all stopped; {}", s.because), ..s });
+                let restart_steps = start.steps.into_iter().map(|s| PlanStep {
+                    at_us: None,
+                    because: format!("all stopped; {}", s.because),
+                    ..s
+                });
                 plan.steps.extend(restart_steps);
                 plan
             }
             OpKind::Restart | OpKind::Roll => self.plan_replacements(request, &targets, estimates),
             OpKind::Scale(daemon, slots) => self.plan_scale(daemon, slots, estimates),
         };
-        let running_ops: Vec<String> = self.ops.running().iter().map(|o| format!("{} ({})", o.id(), o.kind().name())).collect();
+        let running_ops: Vec<String> =
+            self.ops.running().iter().map(|o| format!("{} ({})", o.id(), o.kind().name())).collect();
         if !running_ops.is_empty() {
             plan.summary = format!("{}; under way now: operation {}", plan.summary, running_ops.join(", "));
         }
         Ok(plan)
     }
 
-    fn plan_start(&self, targets: &BTreeSet<InstanceName>, estimates: &StartEstimates, started_at: Duration) -> PlanReply {
+    fn plan_start(
+        &self,
+        targets: &BTreeSet<InstanceName>,
+        estimates: &StartEstimates,
+        started_at: Duration,
+    ) -> PlanReply {
         if targets.is_empty() {
-            return PlanReply { summary: "everything named is ready already".into(), total_us: Some(0), ..Default::default() };
+            return PlanReply {
+                summary: "everything named is ready already".into(),
+                total_us: Some(0),
+                ..Default::default()
+            };
         }
         let mut plan = PlanReply::default();
         let spawned = targets.iter().filter(|n| !self.instances.get(n).is_some_and(Instance::is_live)).copied();
-        plan.steps.push(step(Some(started_at), format!("{SPAWN_PREFIX}{}", join_names(spawned)), "processes can be spawned in any order"));
+        plan.steps.push(step(
+            Some(started_at),
+            format!("{SPAWN_PREFIX}{}", join_names(spawned)),
+            "processes can be spawned in any order",
+        ));
         let mut ready_at: BTreeMap<Daemon, Option<Duration>> = BTreeMap::new();
         let mut predecessors: BTreeMap<Daemon, Daemon> = BTreeMap::new();
         let mut remaining: BTreeSet<Daemon> = targets.iter().map(|n| n.daemon).collect();
-        while let Some(next) = remaining.iter().copied().find(|d| self.spec.requires(*d).all(|r| !remaining.contains(&r))) {
+        while let Some(next) =
+            remaining.iter().copied().find(|d| self.spec.requires(*d).all(|r| !remaining.contains(&r)))
+        {
             remaining.remove(&next);
             let requirements: Vec<Daemon> = self.spec.requires(next).filter(|r| ready_at.contains_key(r)).collect();
             let slowest = requirements.iter().copied().max_by_key(|r| ready_at.get(r).copied().flatten());
             let is_estimated = requirements.iter().all(|r| ready_at.get(r).is_some_and(Option::is_some));
-            let at = is_estimated.then(|| slowest.and_then(|s| ready_at.get(&s).copied().flatten()).unwrap_or(started_at));
+            let at =
+                is_estimated.then(|| slowest.and_then(|s| ready_at.get(&s).copied().flatten()).unwrap_or(started_at));
             if let Some(slowest) = slowest {
                 predecessors.insert(next, slowest);
             }
             ready_at.insert(next, at.and_then(|at| estimates.ready_after(next, at)));
             let is_implied = |d: &Daemon| requirements.iter().any(|other| self.spec.depends_on(*other, *d));
             let names: Vec<&str> = requirements.iter().filter(|d| !is_implied(d)).map(|d| d.name()).collect();
-            let reason =
-                if names.is_empty() { "requires nothing that is not ready".to_owned() } else { format!("{} ready", names.join(", ")) };
+            let reason = if names.is_empty() {
+                "requires nothing that is not ready".to_owned()
+            } else {
+                format!("{} ready", names.join(", "))
+            };
             let action = format!("activate {}", join_names(targets.iter().filter(|n| n.daemon == next).copied()));
             plan.steps.push(step(at, action, reason));
         }
@@ -129,7 +159,8 @@ impl ProcessTable {
     }
 
     fn plan_stop(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> PlanReply {
-        let mut plan = PlanReply { summary: "times are upper bounds; most daemons end at once".into(), ..Default::default() };
+        let mut plan =
+            PlanReply { summary: "times are upper bounds; most daemons end at once".into(), ..Default::default() };
         let mut at = Duration::ZERO;
         let quiesce = if request.params.fast { FAST_DEADLINE } else { QUIESCE_DEADLINE };
         if request.is_whole_node() && self.is_serving() && !request.params.now {
@@ -141,13 +172,28 @@ impl ProcessTable {
             targets.iter().filter(|n| self.instances.get(n).is_some_and(Instance::is_live)).copied().collect();
         let mut previous_wave = String::new();
         while !remaining.is_empty() {
-            let wave: BTreeSet<InstanceName> =
-                remaining.iter().filter(|n| remaining.iter().all(|l| !self.spec.depends_on(l.daemon, n.daemon))).copied().collect();
-            let time = wave.iter().filter_map(|n| self.spec.daemons.get(&n.daemon)).map(|s| s.term_deadline).max().unwrap_or(TERM_DEADLINE);
+            let wave: BTreeSet<InstanceName> = remaining
+                .iter()
+                .filter(|n| remaining.iter().all(|l| !self.spec.depends_on(l.daemon, n.daemon)))
+                .copied()
+                .collect();
+            let time = wave
+                .iter()
+                .filter_map(|n| self.spec.daemons.get(&n.daemon))
+                .map(|s| s.term_deadline)
+                .max()
+                .unwrap_or(TERM_DEADLINE);
             let time = if request.params.fast { FAST_DEADLINE } else { time };
-            let reason =
-                if previous_wave.is_empty() { "no running daemon requires it".to_owned() } else { format!("{previous_wave} gone") };
-            let kill_text = if request.params.now { "killed at once".to_owned() } else { format!("killed after {} s", time.as_secs()) };
+            let reason = if previous_wave.is_empty() {
+                "no running daemon requires it".to_owned()
+            } else {
+                format!("{previous_wave} gone")
+            };
+            let kill_text = if request.params.now {
+                "killed at once".to_owned()
+            } else {
+                format!("killed after {} s", time.as_secs())
+            };
             previous_wave = join_names(wave.iter().copied());
             plan.steps.push(step(Some(at), format!("stop {previous_wave}"), format!("{reason}; {kill_text}")));
             at += time;

@@ -7,8 +7,8 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
 use super::{
-    Action, InactiveState, LastExit, LiveProcess, Measurement, ProbeResult, ProcessEvent, ProcessTable, StopOutcome, Termination,
-    TerminationStep,
+    Action, InactiveState, LastExit, LiveProcess, Measurement, ProbeResult, ProcessEvent, ProcessTable, StopOutcome,
+    Termination, TerminationStep,
 };
 use crate::observe::timing::micros;
 use crate::resource_limits::MIN_READY_TIME;
@@ -22,7 +22,8 @@ impl ProcessTable {
             ProcessEvent::Spawned { pid, incarnation, started_at, exec_time, config_fingerprint } => {
                 instance.inactive_state = InactiveState::Idle;
                 instance.last_incarnation = incarnation;
-                let dies_with_parent = self.spec.daemons.get(&name.daemon).is_some_and(|s| s.policy.orphans == Orphans::Kill);
+                let dies_with_parent =
+                    self.spec.daemons.get(&name.daemon).is_some_and(|s| s.policy.orphans == Orphans::Kill);
                 let mut process = LiveProcess {
                     dies_with_parent,
                     config_fingerprint: Some(config_fingerprint),
@@ -62,8 +63,11 @@ impl ProcessTable {
                 self.actions.push(Action::RecordMetric(name, Measurement::CheckMissed));
                 if u16::from(process.misses) >= failures {
                     process.stopped_by_signal = missed == ProbeResult::Stopped;
-                    let detail =
-                        if process.stopped_by_signal { "stopped, liveness checks unanswered" } else { "liveness checks unanswered" };
+                    let detail = if process.stopped_by_signal {
+                        "stopped, liveness checks unanswered"
+                    } else {
+                        "liveness checks unanswered"
+                    };
                     self.terminate(now, name, Some(Cause::Hang(detail.into())), TerminationStep::Abort);
                 }
             }
@@ -71,14 +75,17 @@ impl ProcessTable {
             ProcessEvent::Probed(probe_result) => {
                 (process.probing, process.stopped_by_signal) = (false, probe_result == ProbeResult::Stopped);
                 self.actions.push(Action::RecordMetric(name, Measurement::CheckMissed));
-                let detail = if process.stopped_by_signal { "stopped, no answer to a probe" } else { "no answer to a probe" };
+                let detail =
+                    if process.stopped_by_signal { "stopped, no answer to a probe" } else { "no answer to a probe" };
                 self.terminate(now, name, Some(Cause::Hang(detail.into())), TerminationStep::Abort);
                 self.shorten_abort_grace(now, name);
             }
             ProcessEvent::HealthLost => {
                 self.terminate(now, name, Some(Cause::Hang("health connection lost".into())), TerminationStep::Abort)
             }
-            ProcessEvent::IdentityMismatch(text) => self.terminate(now, name, Some(Cause::Identity(text)), TerminationStep::Kill),
+            ProcessEvent::IdentityMismatch(text) => {
+                self.terminate(now, name, Some(Cause::Identity(text)), TerminationStep::Kill)
+            }
             ProcessEvent::StoppedBySignal => self.probe(name),
             ProcessEvent::Activated(capabilities) => process.capabilities = capabilities,
             ProcessEvent::ReexecFinished(outcome) => self.on_reexec_finished(now, name, outcome),
@@ -103,12 +110,15 @@ impl ProcessTable {
     /// Shortens the time for writing a core dump, because another daemon waits for this one.
     fn shorten_abort_grace(&mut self, now: Time, name: InstanceName) {
         let process = self.instances.get_mut(&name).and_then(|i| i.process.as_mut());
-        if let Some(termination) = process.and_then(|p| p.termination.as_mut()).filter(|t| t.step == TerminationStep::Abort) {
+        if let Some(termination) =
+            process.and_then(|p| p.termination.as_mut()).filter(|t| t.step == TerminationStep::Abort)
+        {
             termination.deadline = termination.deadline.min(now + wk_node::probe::ABORT_GRACE);
         }
     }
 
-    /// Handles a report that a connection to this instance makes no progress. Probes the instance, unless the report is about an earlier process.
+    /// Handles a report that a connection to this instance makes no progress. Probes the instance, unless the report is
+    /// about an earlier process.
     pub fn on_stall_report(&mut self, name: InstanceName, incarnation: u64) {
         let name = InstanceName { daemon: self.spec.host_for(name.daemon), ..name };
         if self.instances.get(&name).and_then(|i| i.process.as_ref()).is_some_and(|p| p.incarnation == incarnation) {
@@ -136,17 +146,28 @@ impl ProcessTable {
             _ => matches!(exit, Exit::OutOfMemory | Exit::Signal { signal: 9, .. }),
         };
         let sent_signal = process.sent_signal.filter(|sent_signal| sent_signal.explains(exit));
-        let last_exit =
-            LastExit { generation, exit, at: now, uptime: now.saturating_sub(process.times.spawn), planned, killed, sent_signal };
+        let last_exit = LastExit {
+            generation,
+            exit,
+            at: now,
+            uptime: now.saturating_sub(process.times.spawn),
+            planned,
+            killed,
+            sent_signal,
+        };
         let exit_text = last_exit.text();
         instance.last_exit = Some(last_exit);
         instance.inactive_state = InactiveState::Idle;
         let duration = process.termination.as_ref().map_or(Duration::ZERO, |t| now.saturating_sub(t.started_at));
         let by_sigterm = matches!(exit, Exit::Signal { signal: 15, .. });
         let outcome = match &process.termination {
-            Some(Termination { cause: None, step: TerminationStep::Term, .. }) if exit == Exit::Code(0) => StopOutcome::Clean,
+            Some(Termination { cause: None, step: TerminationStep::Term, .. }) if exit == Exit::Code(0) => {
+                StopOutcome::Clean
+            }
             // It was ended before it could handle signals, so it had not begun any work.
-            Some(Termination { cause: None, step: TerminationStep::Term, .. }) if by_sigterm && process.times.first_response.is_none() => {
+            Some(Termination { cause: None, step: TerminationStep::Term, .. })
+                if by_sigterm && process.times.first_response.is_none() =>
+            {
                 StopOutcome::Clean
             }
             Some(Termination { cause: None, step, .. }) if *step > TerminationStep::Term => StopOutcome::Forced,
@@ -157,9 +178,11 @@ impl ProcessTable {
                 self.actions.push(Action::RecordMetric(name, Measurement::Stopped(duration)));
                 self.log_instance(name, outcome != StopOutcome::Clean, format!("stopped ({exit_text})"));
             }
-            // A daemon that restarts after a failover to another node has not crashed. But if it was ready only for a moment,
-            // count a crash, because such restarts could repeat without end.
-            None if exit == Exit::FAILOVER_RESTART && process.times.ready.is_some_and(|at| now >= at + MIN_READY_TIME) => {
+            // A daemon that restarts after a failover to another node has not crashed. But if it was ready only for a
+            // moment, count a crash, because such restarts could repeat without end.
+            None if exit == Exit::FAILOVER_RESTART
+                && process.times.ready.is_some_and(|at| now >= at + MIN_READY_TIME) =>
+            {
                 self.log_instance(name, false, exit.to_string())
             }
             termination => {
@@ -199,11 +222,9 @@ impl ProcessTable {
         let crash = Crash { at: now, ready_for, is_severe: cause.is_severe(), jitter };
         let delay = restart_override.unwrap_or_else(|| instance.backoff.on_crash(crash, &policy));
         let is_final = cause.is_permanent()
-            || self
-                .spec
-                .daemons
-                .get(&name.daemon)
-                .is_some_and(|s| restart_override.is_none() && s.should_give_up(instance.backoff.consecutive_crashes()));
+            || self.spec.daemons.get(&name.daemon).is_some_and(|s| {
+                restart_override.is_none() && s.should_give_up(instance.backoff.consecutive_crashes())
+            });
         let end_text = instance.termination_text(&cause);
         let (text, inactive_state) = if is_final {
             (format!("{end_text}; not restarted"), InactiveState::Failed(cause.clone()))
@@ -217,7 +238,8 @@ impl ProcessTable {
         self.log_instance(name, true, text);
         self.ops.for_instance_mut(name).for_each(|op| op.add_failure(name, cause_text.clone()));
         // One bad item can crash a whole pool. Report only the first crash loop of a daemon.
-        let already_reported = self.instances_for(name.daemon).any(|i| i.name != name && i.backoff.crash_loop_since().is_some());
+        let already_reported =
+            self.instances_for(name.daemon).any(|i| i.name != name && i.backoff.crash_loop_since().is_some());
         if loop_started && !already_reported {
             self.actions.push(Action::ReportCrashLoop(name, cause.clone()));
         }

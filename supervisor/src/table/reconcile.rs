@@ -19,7 +19,8 @@ struct DaemonConditions {
 }
 
 impl ProcessTable {
-    /// Updates all instances of a daemon. The common conditions are computed once, because nothing in this loop changes them.
+    /// Updates all instances of a daemon. The common conditions are computed once, because nothing in this loop changes
+    /// them.
     pub(super) fn reconcile_daemon(&mut self, now: Time, daemon: Daemon) {
         let names: Vec<InstanceName> = self.instances_for(daemon).map(|i| i.name).collect();
         let conditions = DaemonConditions {
@@ -63,7 +64,8 @@ impl ProcessTable {
                 }
             }
             InactiveState::Backoff { until, cause } if *until <= now => {
-                let allowed = if instance.backoff.is_first_crash() { Ok(()) } else { self.restart_limiter.try_acquire(now) };
+                let allowed =
+                    if instance.backoff.is_first_crash() { Ok(()) } else { self.restart_limiter.try_acquire(now) };
                 match allowed {
                     Ok(()) => {
                         self.actions.push(Action::RecordMetric(name, Measurement::Restarted(cause.clone())));
@@ -76,17 +78,18 @@ impl ProcessTable {
         }
     }
 
-    /// Whether the instance may be spawned now. Without a limit on parallel starts, all instances are spawned at once and activated when
-    /// their requirements are ready. With a limit, an instance is spawned only when its requirements are ready, so that a waiting instance
-    /// does not count against the limit.
+    /// Whether the instance may be spawned now. Without a limit on parallel starts, all instances are spawned at once
+    /// and activated when their requirements are ready. With a limit, an instance is spawned only when its requirements
+    /// are ready, so that a waiting instance does not count against the limit.
     fn can_spawn(&self, conditions: DaemonConditions) -> bool {
         let is_starting = |i: &&Instance| match &i.process {
             Some(process) => process.termination.is_none() && process.times.ready.is_none(),
             None => matches!(i.inactive_state, InactiveState::Spawning),
         };
-        self.spec
-            .start_parallelism
-            .is_none_or(|max| conditions.requirements_ready && self.instances.values().filter(is_starting).count() < usize::from(max.get()))
+        self.spec.start_parallelism.is_none_or(|max| {
+            conditions.requirements_ready
+                && self.instances.values().filter(is_starting).count() < usize::from(max.get())
+        })
     }
 
     fn spawn(&mut self, name: InstanceName) {
@@ -104,7 +107,11 @@ impl ProcessTable {
         if self.ops.for_instance(name).any(|op| matches!(op.phase, Phase::Failing { .. })) {
             return;
         }
-        let step = if self.ops.for_instance(name).any(|o| o.request.params.now) { TerminationStep::Kill } else { TerminationStep::Term };
+        let step = if self.ops.for_instance(name).any(|o| o.request.params.now) {
+            TerminationStep::Kill
+        } else {
+            TerminationStep::Term
+        };
         self.terminate(now, name, None, step);
     }
 
@@ -113,8 +120,8 @@ impl ProcessTable {
         self.spec.daemons.keys().any(|d| self.spec.depends_on(*d, daemon) && self.is_stopping(*d))
     }
 
-    /// Whether an unwanted process of this daemon still exists. A process that survives SIGKILL is ignored, so that it does not block the
-    /// others for ever.
+    /// Whether an unwanted process of this daemon still exists. A process that survives SIGKILL is ignored, so that it
+    /// does not block the others for ever.
     fn is_stopping(&self, daemon: Daemon) -> bool {
         let slots = self.slot_limit(daemon);
         self.instances_for(daemon)
@@ -128,7 +135,8 @@ impl ProcessTable {
     }
 
     fn activate(&mut self, now: Time, name: InstanceName) {
-        let awaits_activation = |i: &Instance| i.process.as_ref().is_some_and(|p| p.termination.is_none() && p.times.activate.is_none());
+        let awaits_activation =
+            |i: &Instance| i.process.as_ref().is_some_and(|p| p.termination.is_none() && p.times.activate.is_none());
         let Some(instance) = self.instances.get_mut(&name).filter(|i| awaits_activation(i)) else { return };
         let generation = instance.generation;
         if let Some(process) = instance.process.as_mut() {
@@ -138,8 +146,9 @@ impl ProcessTable {
         }
     }
 
-    /// Whether the requirements of a daemon are ready. Until clients are admitted, all wanted slots of a required daemon must be ready.
-    /// After that, one ready slot is enough, so that one slot in a crash loop does not keep other daemons from coming back.
+    /// Whether the requirements of a daemon are ready. Until clients are admitted, all wanted slots of a required
+    /// daemon must be ready. After that, one ready slot is enough, so that one slot in a crash loop does not keep other
+    /// daemons from coming back.
     pub(super) fn requirements_ready(&self, daemon: Daemon) -> bool {
         rules::can_activate(self.spec.requires(daemon), |d| self.readiness(d), self.admitted)
     }
@@ -155,8 +164,8 @@ impl ProcessTable {
         rules::can_admit_clients(required, |d| self.readiness(d))
     }
 
-    /// Admits clients when all required daemons are ready for the first time. Processes that start later are told to admit clients as soon
-    /// as they are ready.
+    /// Admits clients when all required daemons are ready for the first time. Processes that start later are told to
+    /// admit clients as soon as they are ready.
     pub(super) fn admit(&mut self) {
         if self.ops.is_taking_node_down() {
             return;
@@ -168,7 +177,8 @@ impl ProcessTable {
         for instance in self.instances.values_mut() {
             let accepts_clients = self.spec.daemons.get(&instance.name.daemon).is_some_and(|s| s.accepts_clients);
             let (name, generation) = (instance.name, instance.generation);
-            if let Some(process) = instance.process.as_mut().filter(|p| accepts_clients && p.is_ready() && !p.admitted) {
+            if let Some(process) = instance.process.as_mut().filter(|p| accepts_clients && p.is_ready() && !p.admitted)
+            {
                 process.admitted = true;
                 self.actions.push(Action::Admit(name, generation));
             }

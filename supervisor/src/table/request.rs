@@ -20,7 +20,8 @@ pub enum OpKind {
     Stop,
     /// Restart the named instances one after another. Without names, stop the whole node and start it again.
     Restart,
-    /// Rolling restart: replace a few processes at a time. Each new one must stay ready for a while before the next is replaced.
+    /// Rolling restart: replace a few processes at a time. Each new one must stay ready for a while before the next is
+    /// replaced.
     Roll,
     /// Change the number of slots.
     Scale(Daemon, u16),
@@ -36,8 +37,8 @@ impl OpKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     pub kind: OpKind,
-    /// Names and options. Without names, the request is for the whole node. If an earlier operation has the same idempotency key, the
-    /// request joins that operation.
+    /// Names and options. Without names, the request is for the whole node. If an earlier operation has the same
+    /// idempotency key, the request joins that operation.
     pub params: pb::OpRequest,
 }
 
@@ -46,7 +47,8 @@ impl Request {
         Self { kind, params: pb::OpRequest { names, ..Default::default() } }
     }
 
-    /// Number of instances of one daemon that a roll replaces at a time. By default it is one, or the number of added slots.
+    /// Number of instances of one daemon that a roll replaces at a time. By default it is one, or the number of added
+    /// slots.
     pub fn batch_size(&self) -> usize {
         let pb::OpRequest { max_unavailable, surge, .. } = self.params;
         if max_unavailable > 0 { max_unavailable as usize } else { surge.max(1) as usize }

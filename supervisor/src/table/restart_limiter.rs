@@ -7,7 +7,8 @@ use crate::table::backoff::Time;
 
 #[derive(Debug)]
 pub(super) struct RestartLimiter {
-    /// Times of the last restarts. Without a limit, an event that kills every worker would cause endless restarts of all of them.
+    /// Times of the last restarts. Without a limit, an event that kills every worker would cause endless restarts of
+    /// all of them.
     recent: VecDeque<Time>,
     /// State of the random number generator.
     rng_state: u64,
@@ -20,7 +21,8 @@ impl RestartLimiter {
         Self { recent: VecDeque::new(), rng_state: seed | 1, escalated: false }
     }
 
-    /// Counts a restart. After [`RESTARTS_PER_WINDOW_MAX`] restarts within [`RESTART_WINDOW`], returns `Err` with the time at which the next one is allowed.
+    /// Counts a restart. After [`RESTARTS_PER_WINDOW_MAX`] restarts within [`RESTART_WINDOW`], returns `Err` with the
+    /// time at which the next one is allowed.
     pub(super) fn try_acquire(&mut self, now: Time) -> Result<(), Time> {
         while self.recent.front().is_some_and(|at| now.saturating_sub(*at) >= RESTART_WINDOW) {
             self.recent.pop_front();
@@ -42,8 +44,8 @@ impl RestartLimiter {
         f64::from(u32::try_from(self.rng_state >> 33).unwrap_or(0)) / f64::from(1u32 << 30) - 1.0
     }
 
-    /// Records whether a crash loop lasts too long. Returns true only when that changes from false to true, so that the stop of the node is
-    /// requested once.
+    /// Records whether a crash loop lasts too long. Returns true only when that changes from false to true, so that the
+    /// stop of the node is requested once.
     pub(super) fn update_escalation(&mut self, too_long: bool) -> bool {
         !std::mem::replace(&mut self.escalated, too_long) && too_long
     }

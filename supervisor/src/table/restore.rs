@@ -7,7 +7,9 @@ use wk_config::Orphans;
 use wk_types::{Daemon, InstanceName};
 
 use super::op_queue::OpQueue;
-use super::{Action, InactiveState, Instance, LiveProcess, OpKind, ProcessTable, Request, Termination, TerminationStep};
+use super::{
+    Action, InactiveState, Instance, LiveProcess, OpKind, ProcessTable, Request, Termination, TerminationStep,
+};
 use crate::observe::timing::StartTiming;
 use crate::table::backoff::Time;
 
@@ -35,7 +37,8 @@ pub struct DesiredState {
     pub is_moving_buckets: bool,
     /// Number of the next operation.
     pub next_op: u64,
-    /// Set while the whole node is being stopped or restarted. This has to be finished, because quiesced daemons no longer serve.
+    /// Set while the whole node is being stopped or restarted. This has to be finished, because quiesced daemons no
+    /// longer serve.
     #[serde(rename = "leaving")]
     pub unfinished_op: Option<UnfinishedOp>,
     /// Last completed start.
@@ -69,11 +72,12 @@ impl UnfinishedOp {
 impl ProcessTable {
     /// Desired state, to be saved for the next supervisor.
     pub fn desired_state(&self) -> DesiredState {
-        let unfinished_op = self.ops.running().iter().find(|op| op.is_taking_node_down()).and_then(|op| match op.kind() {
-            OpKind::Stop => Some(UnfinishedOp::Stop),
-            OpKind::Restart => Some(UnfinishedOp::Restart),
-            OpKind::Start | OpKind::Roll | OpKind::Scale(..) => None,
-        });
+        let unfinished_op =
+            self.ops.running().iter().find(|op| op.is_taking_node_down()).and_then(|op| match op.kind() {
+                OpKind::Stop => Some(UnfinishedOp::Stop),
+                OpKind::Restart => Some(UnfinishedOp::Restart),
+                OpKind::Start | OpKind::Roll | OpKind::Scale(..) => None,
+            });
         DesiredState {
             slots: self.spec.daemons.keys().map(|d| (d.name().to_owned(), self.slots(*d))).collect(),
             stopped: self.stopped.iter().map(ToString::to_string).collect(),
@@ -85,7 +89,11 @@ impl ProcessTable {
             next_op: self.ops.next_id(),
             unfinished_op,
             timing: self.timing.clone(),
-            removed_generations: self.removed_generations.iter().map(|(name, generation)| (name.to_string(), *generation)).collect(),
+            removed_generations: self
+                .removed_generations
+                .iter()
+                .map(|(name, generation)| (name.to_string(), *generation))
+                .collect(),
         }
     }
 
@@ -94,8 +102,9 @@ impl ProcessTable {
         self.instances.values()
     }
 
-    /// Applies the desired state of the earlier supervisor. `configured_slots`: pool sizes that it had read from its file. If a size in the file has
-    /// changed since then, the file wins. Call it only on a new table, which has no processes yet.
+    /// Applies the desired state of the earlier supervisor. `configured_slots`: pool sizes that it had read from its
+    /// file. If a size in the file has changed since then, the file wins. Call it only on a new table, which has no
+    /// processes yet.
     pub fn restore(&mut self, desired: DesiredState, configured_slots: &BTreeMap<String, u16>) {
         let mut changed = desired.is_moving_buckets;
         for (name, slots) in &desired.slots {
@@ -110,7 +119,8 @@ impl ProcessTable {
             let Ok(pool) = name.parse::<Daemon>() else { continue };
             self.bucket_owners.restore(pool, *owner_count);
         }
-        let needed: BTreeMap<Daemon, u16> = self.spec.daemons.keys().map(|host| (*host, self.slots_needed(*host))).collect();
+        let needed: BTreeMap<Daemon, u16> =
+            self.spec.daemons.keys().map(|host| (*host, self.slots_needed(*host))).collect();
         self.instances.retain(|name, _| name.slot < needed.get(&name.daemon).copied().unwrap_or(1));
         self.add_slots();
         self.stopped = desired.stopped.iter().filter_map(|n| n.parse().ok()).filter(|n| self.has_slot(*n)).collect();
@@ -121,8 +131,9 @@ impl ProcessTable {
         self.timing = desired.timing;
     }
 
-    /// Takes over one slot. `is_live`: the recorded process is alive. The process is asked again for its health and other state. If it has ended, the
-    /// caller reports that with [`super::ProcessEvent::Exited`]. `is_reexec`: this is still the same supervisor process, which has only replaced its program.
+    /// Takes over one slot. `is_live`: the recorded process is alive. The process is asked again for its health and
+    /// other state. If it has ended, the caller reports that with [`super::ProcessEvent::Exited`]. `is_reexec`: this is
+    /// still the same supervisor process, which has only replaced its program.
     pub fn adopt(&mut self, now: Time, mut instance: Instance, is_live: bool, is_reexec: bool) {
         if !self.spec.daemons.contains_key(&instance.name.daemon) {
             return;
@@ -147,13 +158,16 @@ impl ProcessTable {
         }
     }
 
-    /// Whether the policy of the daemon ends its process when the supervisor that started it is gone. The end counts as planned, not as a crash, even
-    /// if the process has already ended. If the process was set to die with the supervisor, the kernel has sent it SIGTERM. Otherwise it gets SIGTERM now.
+    /// Whether the policy of the daemon ends its process when the supervisor that started it is gone. The end counts as
+    /// planned, not as a crash, even if the process has already ended. If the process was set to die with the
+    /// supervisor, the kernel has sent it SIGTERM. Otherwise it gets SIGTERM now.
     fn apply_orphan_policy(&mut self, now: Time, instance: &mut Instance, is_live: bool) -> bool {
         let (name, generation) = (instance.name, instance.generation);
         let deadline = now + self.step_timeout(name, TerminationStep::Term);
         let kill_orphans = self.spec.daemons.get(&name.daemon).is_some_and(|s| s.policy.orphans == Orphans::Kill);
-        let Some(process) = instance.process.as_mut().filter(|p| (p.dies_with_parent || kill_orphans) && p.termination.is_none()) else {
+        let Some(process) =
+            instance.process.as_mut().filter(|p| (p.dies_with_parent || kill_orphans) && p.termination.is_none())
+        else {
             return false;
         };
         process.termination = Some(Termination { cause: None, step: TerminationStep::Term, deadline, started_at: now });
@@ -163,21 +177,32 @@ impl ProcessTable {
         true
     }
 
-    /// Marks a generation number as used, because the earlier supervisor has used it or was about to. Only for an instance without a live process.
+    /// Marks a generation number as used, because the earlier supervisor has used it or was about to. Only for an
+    /// instance without a live process.
     pub fn reserve_generation(&mut self, name: InstanceName, generation: u64) {
-        let last = self.instances.get_mut(&name).map_or_else(|| self.removed_generations.entry(name).or_default(), |i| &mut i.generation);
+        let last = self
+            .instances
+            .get_mut(&name)
+            .map_or_else(|| self.removed_generations.entry(name).or_default(), |i| &mut i.generation);
         *last = generation.max(*last);
     }
 
     /// Takes over a process that is not in the registry but was found by the marker in its environment.
     pub fn adopt_unrecorded(&mut self, now: Time, name: InstanceName, generation: u64, pid: u32, incarnation: u64) {
-        let mut instance = self.instances.get(&name).cloned().unwrap_or_else(|| super::empty_slot(&mut self.removed_generations, name));
+        let mut instance = self
+            .instances
+            .get(&name)
+            .cloned()
+            .unwrap_or_else(|| super::empty_slot(&mut self.removed_generations, name));
         instance.generation = instance.generation.max(generation);
         instance.last_incarnation = incarnation;
         instance.inactive_state = InactiveState::Idle;
         // Without a registry entry, assume that the process was started under the present policy.
         let dies_with_parent = self.spec.daemons.get(&name.daemon).is_some_and(|s| s.policy.orphans == Orphans::Kill);
-        instance.process = Some(LiveProcess { dies_with_parent, ..LiveProcess::new(pid, incarnation, now, std::time::Duration::ZERO) });
+        instance.process = Some(LiveProcess {
+            dies_with_parent,
+            ..LiveProcess::new(pid, incarnation, now, std::time::Duration::ZERO)
+        });
         self.adopt(now, instance, true, false);
     }
 

@@ -13,7 +13,13 @@ use crate::table::backoff::Time;
 impl ProcessTable {
     pub(super) fn new_roll(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> Roll {
         let (batch_size, canary, min_ready, surge, failure_exit) = match request.kind {
-            OpKind::Roll => (request.batch_size(), request.params.canary, request.min_ready(), request.params.surge, Exit::RollStopped),
+            OpKind::Roll => (
+                request.batch_size(),
+                request.params.canary,
+                request.min_ready(),
+                request.params.surge,
+                Exit::RollStopped,
+            ),
             _ => (1, 0, Duration::ZERO, 0, Exit::Incomplete),
         };
         Roll {
@@ -33,17 +39,22 @@ impl ProcessTable {
 
     /// Reason to skip an instance.
     fn skip_reason(&self, name: InstanceName) -> Option<&'static str> {
-        let instance = self.instances.get(&name).filter(|_| self.is_wanted(name) && name.slot < self.slots(name.daemon));
+        let instance =
+            self.instances.get(&name).filter(|_| self.is_wanted(name) && name.slot < self.slots(name.daemon));
         let Some(instance) = instance else { return Some("is not wanted any more") };
         if self.held.contains(&name) {
             return Some("is held");
         }
         // A process that is not activated yet is not replaced. Its start continues.
-        instance.process.as_ref().is_some_and(|p| p.times.activate.is_none() && p.termination.is_none()).then_some("was not running yet")
+        instance
+            .process
+            .as_ref()
+            .is_some_and(|p| p.times.activate.is_none() && p.termination.is_none())
+            .then_some("was not running yet")
     }
 
-    /// Whether the instance is wanted, by the configuration or as an added slot of this roll. False if it only runs until its work has
-    /// moved to other slots.
+    /// Whether the instance is wanted, by the configuration or as an added slot of this roll. False if it only runs
+    /// until its work has moved to other slots.
     fn is_retained(&self, name: InstanceName) -> bool {
         self.is_wanted(name) && name.slot < self.active_slots(name.daemon)
     }
@@ -69,18 +80,29 @@ impl ProcessTable {
         changed
     }
 
-    /// Checks the new processes of this roll, beginning with those in added slots. Returns the first failure with its reason.
+    /// Checks the new processes of this roll, beginning with those in added slots. Returns the first failure with its
+    /// reason.
     fn verify_replacements(&mut self, now: Time, op: &Op, roll: &mut Roll) -> Result<(), (InstanceName, String)> {
         let added = std::mem::take(&mut roll.surge.unverified).into_iter().map(|replacement| (replacement, true));
-        let replacements: Vec<(Replacement, bool)> =
-            added.chain(std::mem::take(&mut roll.current).into_iter().map(|replacement| (replacement, false))).collect();
+        let replacements: Vec<(Replacement, bool)> = added
+            .chain(std::mem::take(&mut roll.current).into_iter().map(|replacement| (replacement, false)))
+            .collect();
         for (replacement, added) in replacements {
-            let replacement = self.instances.get(&replacement.name).map_or(replacement, |instance| instance.adjust_for_reexec(replacement));
+            let replacement = self
+                .instances
+                .get(&replacement.name)
+                .map_or(replacement, |instance| instance.adjust_for_reexec(replacement));
             match self.verify_replacement(now, replacement, roll) {
                 Verdict::Failed(text) => return Err((replacement.name, text)),
-                Verdict::Verified if added => self.emit_op_text(op.id, Some(replacement.name), "proved, takes its share".into()),
+                Verdict::Verified if added => {
+                    self.emit_op_text(op.id, Some(replacement.name), "proved, takes its share".into())
+                }
                 Verdict::Verified => {
-                    self.emit_op_text(op.id, Some(replacement.name), format!("proved ({} of {})", roll.done.len() + 1, op.targets.len()));
+                    self.emit_op_text(
+                        op.id,
+                        Some(replacement.name),
+                        format!("proved ({} of {})", roll.done.len() + 1, op.targets.len()),
+                    );
                     roll.done.push(replacement.name);
                 }
                 Verdict::Skipped(_) if added => {}
@@ -129,18 +151,23 @@ impl ProcessTable {
     }
 
     fn verify_replacement(&self, now: Time, replacement: Replacement, roll: &Roll) -> Verdict {
-        let Some(instance) = self.instances.get(&replacement.name).filter(|_| self.is_retained(replacement.name)) else {
+        let Some(instance) = self.instances.get(&replacement.name).filter(|_| self.is_retained(replacement.name))
+        else {
             return Verdict::Skipped("is not wanted any more");
         };
         if self.held.contains(&replacement.name) && instance.process.is_none() {
             return Verdict::Skipped("is held");
         }
         if instance.generation <= replacement.old_generation {
-            return instance.reexec_failure().map_or(Verdict::Pending(None), |reason| Verdict::Failed(reason.to_owned()));
+            return instance
+                .reexec_failure()
+                .map_or(Verdict::Pending(None), |reason| Verdict::Failed(reason.to_owned()));
         }
         // The new process has died: the instance waits for a restart, or was already restarted.
-        if matches!(instance.inactive_state, InactiveState::Backoff { .. } | InactiveState::Failed(_) | InactiveState::Exited)
-            || instance.generation > replacement.old_generation + 1
+        if matches!(
+            instance.inactive_state,
+            InactiveState::Backoff { .. } | InactiveState::Failed(_) | InactiveState::Exited
+        ) || instance.generation > replacement.old_generation + 1
         {
             return Verdict::Failed(self.failure_reason(replacement.name).unwrap_or_else(|| self.crash_text(instance)));
         }
@@ -171,9 +198,17 @@ impl ProcessTable {
             let list = remaining.join(" ");
             // If an added slot failed, leave it out of the suggested command, because the slot is removed anyway.
             let retry_names = if self.is_surge_slot(roll, name) { list.clone() } else { format!("{name} {list}") };
-            format!("left as they were: {list}; to go on: wkctl {} {retry_names}{}", op.request.kind.name(), surge_option(roll))
+            format!(
+                "left as they were: {list}; to go on: wkctl {} {retry_names}{}",
+                op.request.kind.name(),
+                surge_option(roll)
+            )
         };
-        self.close_op(op.id, roll.failure_exit, format!("{name} failed: {text}; {remainder_text}{}", self.surge_cleanup_text(roll)));
+        self.close_op(
+            op.id,
+            roll.failure_exit,
+            format!("{name} failed: {text}; {remainder_text}{}", self.surge_cleanup_text(roll)),
+        );
         true
     }
 
@@ -187,15 +222,20 @@ impl ProcessTable {
             self.close_op(op.id, Exit::Incomplete, format!("{name} failed: {text}"));
             return true;
         }
-        let added_ready = added.clone().all(|n| self.held.contains(n) || self.instances.get(n).is_some_and(Instance::is_ready));
+        let added_ready =
+            added.clone().all(|n| self.held.contains(n) || self.instances.get(n).is_some_and(Instance::is_ready));
         let mut removed = self.instances.values().filter(|i| i.name.daemon == daemon && !self.has_slot(i.name));
         let removed_gone = removed.clone().next().is_none();
         // If the pool is stopped, its buckets move after its next start.
-        let is_pool_stopped = self.instances.values().filter(|i| i.name.daemon == daemon).all(|i| self.stopped.contains(&i.name));
-        if added_ready && (is_pool_stopped || self.is_ownership_settled(daemon)) && (removed_gone || removed.all(|i| self.is_stuck(i.name)))
+        let is_pool_stopped =
+            self.instances.values().filter(|i| i.name.daemon == daemon).all(|i| self.stopped.contains(&i.name));
+        if added_ready
+            && (is_pool_stopped || self.is_ownership_settled(daemon))
+            && (removed_gone || removed.all(|i| self.is_stuck(i.name)))
         {
             let slots = self.slots(daemon);
-            let (exit, text) = if removed_gone { (Exit::Success, "") } else { (Exit::Bug, "; one of the old ones cannot be killed") };
+            let (exit, text) =
+                if removed_gone { (Exit::Success, "") } else { (Exit::Bug, "; one of the old ones cannot be killed") };
             self.close_op(op.id, exit, wk_ctl::names::pool_size_message(daemon, slots) + text);
             return true;
         }

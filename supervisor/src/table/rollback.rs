@@ -1,4 +1,5 @@
-//! Ends a failed start: collects the failures, stops what it started, and keeps what was running before (`docs/supervisor.md` §2).
+//! Ends a failed start: collects the failures, stops what it started, and keeps what was running before
+//! (`docs/supervisor.md` §2).
 
 use std::collections::BTreeSet;
 
@@ -23,14 +24,21 @@ impl Op {
 }
 
 impl ProcessTable {
-    /// Targets of a start that a rollback must not stop: those that already run, or that should run on a node that admits clients.
-    pub(super) fn already_running(&self, request: &Request, targets: &BTreeSet<InstanceName>) -> BTreeSet<InstanceName> {
+    /// Targets of a start that a rollback must not stop: those that already run, or that should run on a node that
+    /// admits clients.
+    pub(super) fn already_running(
+        &self,
+        request: &Request,
+        targets: &BTreeSet<InstanceName>,
+    ) -> BTreeSet<InstanceName> {
         let is_starting = request.kind == OpKind::Start;
-        let is_running = |n: &InstanceName| self.is_wanted(*n) && (self.admitted || (!request.is_whole_node() && self.is_live(*n)));
+        let is_running =
+            |n: &InstanceName| self.is_wanted(*n) && (self.admitted || (!request.is_whole_node() && self.is_live(*n)));
         targets.iter().filter(|n| is_starting && is_running(n)).copied().collect()
     }
 
-    /// Fails a start. Before a rollback, nothing more is spawned or activated, but no process is stopped until the failures are collected.
+    /// Fails a start. Before a rollback, nothing more is spawned or activated, but no process is stopped until the
+    /// failures are collected.
     pub(super) fn fail_start(&mut self, now: Time, op: &Op, failures: Vec<(InstanceName, String)>, rollback: bool) {
         if let Some(op) = self.ops.get_mut(op.id) {
             op.failures = failures;
@@ -46,10 +54,13 @@ impl ProcessTable {
     fn collect_failures(&mut self, id: u64) {
         let Some(op) = self.ops.get(id) else { return };
         let crash = |name: &InstanceName| match self.instances.get(name)? {
-            instance @ Instance { inactive_state: InactiveState::Backoff { cause, .. }, .. } => Some(instance.cause_text(cause)),
+            instance @ Instance { inactive_state: InactiveState::Backoff { cause, .. }, .. } => {
+                Some(instance.cause_text(cause))
+            }
             _ => None,
         };
-        let found: Vec<_> = op.targets.iter().filter_map(|n| Some((*n, self.start_failure(op, *n).or_else(|| crash(n))?))).collect();
+        let found: Vec<_> =
+            op.targets.iter().filter_map(|n| Some((*n, self.start_failure(op, *n).or_else(|| crash(n))?))).collect();
         if let Some(op) = self.ops.get_mut(id) {
             found.into_iter().for_each(|(name, cause)| op.add_failure(name, cause));
         }
@@ -64,7 +75,8 @@ impl ProcessTable {
                 && (p.times.first_response.is_none() || p.times.activate.is_some())
         };
         let mut pending = op.targets.iter().filter(|n| !op.has_failed(**n)).filter_map(|n| self.instances.get(n));
-        pending.any(|i| matches!(i.inactive_state, InactiveState::Spawning) || i.process.as_ref().is_some_and(is_starting))
+        pending
+            .any(|i| matches!(i.inactive_state, InactiveState::Spawning) || i.process.as_ref().is_some_and(is_starting))
     }
 
     /// Ends the collection of failures, and names all of them in the result.
@@ -72,7 +84,12 @@ impl ProcessTable {
         self.collect_failures(op.id);
         let Some(running) = self.ops.get_mut(op.id) else { return };
         running.result.failed = running.failures.iter().map(|(name, _)| *name).collect();
-        let message = running.failures.iter().map(|(name, cause)| format!("{name} failed: {cause}")).collect::<Vec<_>>().join("; ");
+        let message = running
+            .failures
+            .iter()
+            .map(|(name, cause)| format!("{name} failed: {cause}"))
+            .collect::<Vec<_>>()
+            .join("; ");
         if rollback {
             self.roll_back(op, Exit::RolledBack, message);
         } else {
@@ -105,8 +122,9 @@ impl ProcessTable {
         }
     }
 
-    /// Marks targets of a start as *overdue* if they were ready once, but then reported for a whole start timeout that they cannot take work.
-    /// Without this mark the start would wait for them without end. Returns whether any was newly marked.
+    /// Marks targets of a start as *overdue* if they were ready once, but then reported for a whole start timeout that
+    /// they cannot take work. Without this mark the start would wait for them without end. Returns whether any was
+    /// newly marked.
     pub(super) fn mark_overdue(&mut self, now: Time, op: &Op) -> bool {
         let overdue: Vec<InstanceName> =
             op.targets.iter().filter(|n| self.start_overdue_at(op, **n).is_some_and(|at| at <= now)).copied().collect();
@@ -127,14 +145,21 @@ impl ProcessTable {
     }
 
     fn start_overdue_at(&self, op: &Op, name: InstanceName) -> Option<Time> {
-        let applies =
-            matches!(op.phase, Phase::Start { .. }) && self.is_wanted(name) && !self.held.contains(&name) && !op.overdue.contains(&name);
+        let applies = matches!(op.phase, Phase::Start { .. })
+            && self.is_wanted(name)
+            && !self.held.contains(&name)
+            && !op.overdue.contains(&name);
         let since = self.not_serving_since(name).filter(|_| applies)?;
         Some(since.max(op.started_at) + self.start_timeout(name.daemon))
     }
 
     /// Time since which an instance that was ready reports that it cannot take work.
     fn not_serving_since(&self, name: InstanceName) -> Option<Time> {
-        self.instances.get(&name)?.process.as_ref().filter(|p| p.termination.is_none() && p.unconfirmed_since.is_none())?.not_serving_since
+        self.instances
+            .get(&name)?
+            .process
+            .as_ref()
+            .filter(|p| p.termination.is_none() && p.unconfirmed_since.is_none())?
+            .not_serving_since
     }
 }

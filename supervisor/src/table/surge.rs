@@ -1,11 +1,13 @@
-//! Adds slots for the duration of a rolling restart (*roll*), so that no pool has fewer ready processes than configured.
+//! Adds slots for the duration of a rolling restart (*roll*), so that no pool has fewer ready processes than
+//! configured.
 //!
-//! The added slots count in [`ProcessTable::active_slots`], but never in [`ProcessTable::slots`]. They are removed however the roll ends: by success, a failed
-//! process, a cancel, a stop, or the death of this supervisor. As in a scale, their buckets (partitions of the work) first move back to the
-//! other slots, and then they are drained. There is still at most one live process per slot.
+//! The added slots count in [`ProcessTable::active_slots`], but never in [`ProcessTable::slots`]. They are removed
+//! however the roll ends: by success, a failed process, a cancel, a stop, or the death of this supervisor. As in a
+//! scale, their buckets (partitions of the work) first move back to the other slots, and then they are drained. There
+//! is still at most one live process per slot.
 //!
-//! Pools are handled one at a time. Start the added slots, wait until they have been ready for long enough, and give them buckets. Then
-//! replace the old instances, each only when enough others are ready. Then remove the added slots.
+//! Pools are handled one at a time. Start the added slots, wait until they have been ready for long enough, and give
+//! them buckets. Then replace the old instances, each only when enough others are ready. Then remove the added slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +23,9 @@ use crate::resource_limits::SLOTS_MAX;
 fn singleton_reason(daemon: Daemon) -> &'static str {
     match daemon {
         Daemon::Cluster => "only one process can open its data",
-        Daemon::Gateway | Daemon::Api => "one process at a time accepts on its ports, which the supervisor keeps open meanwhile",
+        Daemon::Gateway | Daemon::Api => {
+            "one process at a time accepts on its ports, which the supervisor keeps open meanwhile"
+        }
         Daemon::PluginHost => "each plugin runs once",
         Daemon::Worker(_) => "",
     }
@@ -44,7 +48,14 @@ impl Op {
 impl ProcessTable {
     /// Number of slots in use: the wanted ones, and those that a roll has added.
     pub fn active_slots(&self, daemon: Daemon) -> u16 {
-        let added = self.ops.running().iter().filter_map(op_surge).filter(|s| s.active_pool == Some(daemon)).map(|s| s.count).max();
+        let added = self
+            .ops
+            .running()
+            .iter()
+            .filter_map(op_surge)
+            .filter(|s| s.active_pool == Some(daemon))
+            .map(|s| s.count)
+            .max();
         (self.slots(daemon) + added.unwrap_or(0)).min(SLOTS_MAX)
     }
 
@@ -67,11 +78,15 @@ impl ProcessTable {
                 ));
             }
             if slots > SLOTS_MAX {
-                return refuse(format!("{daemon} has {} workers, {SLOTS_MAX} at most with the added ones", self.slots(daemon)));
+                return refuse(format!(
+                    "{daemon} has {} workers, {SLOTS_MAX} at most with the added ones",
+                    self.slots(daemon)
+                ));
             }
             if unavailable > surge {
                 return refuse(format!(
-                    "--max-unavailable {unavailable} is more than --surge {surge}: too few instances of {daemon} would be left"
+                    "--max-unavailable {unavailable} is more than --surge {surge}: too few instances of {daemon} would \
+                     be left"
                 ));
             }
             let unavailable = self
@@ -79,15 +94,18 @@ impl ProcessTable {
                 .map(|i| i.name)
                 .find(|n| n.slot < self.slots(daemon) && (!self.is_wanted(*n) || self.held.contains(n)));
             if let Some(name) = unavailable {
-                let (state, command) = if self.held.contains(&name) { ("held", "unhold") } else { ("stopped", "start") };
-                return refuse(format!("{name} is {state}, so shares cannot move to added workers; `wkctl {command} {name}` first"));
+                let (state, command) =
+                    if self.held.contains(&name) { ("held", "unhold") } else { ("stopped", "start") };
+                return refuse(format!(
+                    "{name} is {state}, so shares cannot move to added workers; `wkctl {command} {name}` first"
+                ));
             }
         }
         Ok(())
     }
 
-    /// Whether this instance can be replaced now. A ready instance is only replaced while enough others are ready. Any other instance can
-    /// be replaced, unless it is still starting.
+    /// Whether this instance can be replaced now. A ready instance is only replaced while enough others are ready. Any
+    /// other instance can be replaced, unless it is still starting.
     pub(super) fn can_replace(&self, roll: &Roll, name: InstanceName) -> bool {
         if roll.surge.count == 0 {
             return true;
@@ -98,11 +116,13 @@ impl ProcessTable {
             return false;
         }
         if !instance.is_ready() {
-            return roll.surge.draining_pool.is_none() && roll.surge.active_pool.is_none_or(|daemon| daemon == name.daemon);
+            return roll.surge.draining_pool.is_none()
+                && roll.surge.active_pool.is_none_or(|daemon| daemon == name.daemon);
         }
         let ready_count = self.ready_slots(name.daemon);
-        let has_surge_capacity =
-            roll.surge.active_pool == Some(name.daemon) && roll.surge.unverified.is_empty() && self.is_ownership_settled(name.daemon);
+        let has_surge_capacity = roll.surge.active_pool == Some(name.daemon)
+            && roll.surge.unverified.is_empty()
+            && self.is_ownership_settled(name.daemon);
         has_surge_capacity && ready_count > usize::from(self.slots(name.daemon))
     }
 
@@ -122,27 +142,42 @@ impl ProcessTable {
                 self.emit_op_text(
                     op.id,
                     None,
-                    format!("{}: shares go back, then drained", surge_slot_names(daemon, self.slots(daemon), roll.surge.count)),
+                    format!(
+                        "{}: shares go back, then drained",
+                        surge_slot_names(daemon, self.slots(daemon), roll.surge.count)
+                    ),
                 );
-                roll.surge = Surge { active_pool: None, unverified: Vec::new(), draining_pool: Some(daemon), ..roll.surge };
+                roll.surge =
+                    Surge { active_pool: None, unverified: Vec::new(), draining_pool: Some(daemon), ..roll.surge };
             }
             return;
         }
-        let Some(next) = next.filter(|_| roll.surge.count > 0 && roll.surge.is_finished() && roll.current.is_empty()) else { return };
+        let Some(next) = next.filter(|_| roll.surge.count > 0 && roll.surge.is_finished() && roll.current.is_empty())
+        else {
+            return;
+        };
         if self.instances.get(&next).is_some_and(Instance::is_ready) {
             let (daemon, base) = (next.daemon, self.slots(next.daemon));
             let slots = base..base.saturating_add(roll.surge.count).min(SLOTS_MAX);
             roll.surge.unverified = slots.map(|slot| self.surge_replacement(InstanceName { daemon, slot })).collect();
             roll.surge.active_pool = Some(daemon);
-            self.emit_op_text(op.id, None, format!("adds {} for the time of the roll", surge_slot_names(daemon, base, roll.surge.count)));
+            self.emit_op_text(
+                op.id,
+                None,
+                format!("adds {} for the time of the roll", surge_slot_names(daemon, base, roll.surge.count)),
+            );
         }
     }
 
-    /// Creates the replacement entry for an added slot. The roll waits until the generation after `old_generation` has been ready for long enough. A slot that was
-    /// about to be removed, but is needed again, keeps its process. Its present generation then counts as the new one.
+    /// Creates the replacement entry for an added slot. The roll waits until the generation after `old_generation` has
+    /// been ready for long enough. A slot that was about to be removed, but is needed again, keeps its process. Its
+    /// present generation then counts as the new one.
     fn surge_replacement(&self, name: InstanceName) -> Replacement {
         let Some(instance) = self.instances.get(&name) else {
-            return Replacement { name, old_generation: self.removed_generations.get(&name).copied().unwrap_or_default() };
+            return Replacement {
+                name,
+                old_generation: self.removed_generations.get(&name).copied().unwrap_or_default(),
+            };
         };
         let keeps_process = instance.is_live() && instance.process.as_ref().is_none_or(|p| p.termination.is_none());
         Replacement { name, old_generation: instance.generation - u64::from(keeps_process) }
@@ -153,7 +188,8 @@ impl ProcessTable {
         let daemon = roll.surge.pool()?;
         let is_being_replaced = |name: InstanceName| roll.current.iter().any(|t| t.name == name);
         let failure = |i: &Instance| {
-            let held = (self.held.contains(&i.name) && !i.is_live()).then(|| "it is held and has no process".to_owned());
+            let held =
+                (self.held.contains(&i.name) && !i.is_live()).then(|| "it is held and has no process".to_owned());
             self.failure_reason(i.name).or(held).map(|text| (i.name, text))
         };
         self.instances_for(daemon).filter(|i| self.is_wanted(i.name) && !is_being_replaced(i.name)).find_map(failure)
@@ -175,7 +211,9 @@ impl ProcessTable {
         let Some(daemon) = roll.surge.active_pool else { return String::new() };
         let (base, names) = (self.slots(daemon), surge_slot_names(daemon, self.slots(daemon), roll.surge.count));
         match self.spec.daemons_in_process(daemon).any(|pool| self.owner_count(pool) > base) {
-            true => format!("; the added {names} is removed after its work has moved back, which needs all of {daemon} ready"),
+            true => format!(
+                "; the added {names} is removed after its work has moved back, which needs all of {daemon} ready"
+            ),
             false => format!("; the added {names} is removed"),
         }
     }
@@ -188,7 +226,8 @@ impl ProcessTable {
 
     /// Slots that a roll would use, by daemon. Empty without added slots.
     pub fn required_surge_slots(&self, request: &Request) -> BTreeMap<Daemon, u16> {
-        self.resolve(&request.params.names).map_or_else(|_| BTreeMap::new(), |targets| self.surge_slots(request, &targets))
+        self.resolve(&request.params.names)
+            .map_or_else(|_| BTreeMap::new(), |targets| self.surge_slots(request, &targets))
     }
 }
 

@@ -163,8 +163,11 @@ impl Simulation {
     /// Makes all daemons that can do so acknowledge the epoch.
     fn ack_epochs(&mut self) {
         let epoch = self.table.epoch();
-        let unacked = |i: &&Instance| i.process.as_ref().is_some_and(|r| r.acked_epoch < epoch) && !self.never_ack.contains(&i.name);
-        let unacked: Vec<(InstanceName, u64)> = self.table.instances().filter(unacked).map(|i| (i.name, i.generation)).collect();
+        let unacked = |i: &&Instance| {
+            i.process.as_ref().is_some_and(|r| r.acked_epoch < epoch) && !self.never_ack.contains(&i.name)
+        };
+        let unacked: Vec<(InstanceName, u64)> =
+            self.table.instances().filter(unacked).map(|i| (i.name, i.generation)).collect();
         if unacked.is_empty() {
             return;
         }
@@ -203,8 +206,13 @@ impl Simulation {
             Action::Activate(name, _) => {
                 for requirement in self.table.spec().requires(name.daemon).collect::<Vec<_>>() {
                     // The instance reports that it is ready. A later action in the same step may already be ending it.
-                    let is_ready = |i: &Instance| i.is_ready() || i.process.as_ref().is_some_and(|r| r.serving && r.termination.is_some());
-                    assert!(self.table.instances_for(requirement).any(is_ready), "{name} activated before {requirement} was ready");
+                    let is_ready = |i: &Instance| {
+                        i.is_ready() || i.process.as_ref().is_some_and(|r| r.serving && r.termination.is_some())
+                    };
+                    assert!(
+                        self.table.instances_for(requirement).any(is_ready),
+                        "{name} activated before {requirement} was ready"
+                    );
                 }
                 self.activated.push(name);
                 if !self.never_ready.contains(&name) {
@@ -224,7 +232,9 @@ impl Simulation {
                     TerminationStep::Term => self.send_event(name, ProcessEvent::Exited(Exit::Code(0))),
                     TerminationStep::Abort => {}
                     TerminationStep::Kill if self.unkillable.contains(&name) => {}
-                    TerminationStep::Kill => self.send_event(name, ProcessEvent::Exited(Exit::Signal { signal: 9, core: false })),
+                    TerminationStep::Kill => {
+                        self.send_event(name, ProcessEvent::Exited(Exit::Signal { signal: 9, core: false }))
+                    }
                     TerminationStep::Stuck => panic!("there is no signal beyond SIGKILL"),
                 }
             }
@@ -251,8 +261,11 @@ impl Simulation {
                 }
             }
             Action::ReportTransition(event) => self.transitions.push(*event),
-            Action::Probe(..) | Action::OpText { .. } | Action::LogInstance { .. } | Action::RecordCrash(..) | Action::RecordMetric(..) => {
-            }
+            Action::Probe(..)
+            | Action::OpText { .. }
+            | Action::LogInstance { .. }
+            | Action::RecordCrash(..)
+            | Action::RecordMetric(..) => {}
         }
     }
 
@@ -284,20 +297,29 @@ fn rollback_stops_everything_in_reverse_order() {
     sim.missing_binaries.push(Daemon::Worker(Pool::Push));
     sim.start();
     assert_eq!(sim.last_result().code(), 6);
-    assert!(sim.last_result().message.contains("worker.push@0 failed: cannot execute"), "{}", sim.last_result().message);
+    assert!(
+        sim.last_result().message.contains("worker.push@0 failed: cannot execute"),
+        "{}",
+        sim.last_result().message
+    );
     assert_eq!(sim.stopped.last(), Some(&slot0(Daemon::Cluster)));
     assert!(sim.live.is_empty() && sim.admitted.is_empty());
 }
 
 #[test]
 fn failed_start_names_every_failed_daemon() {
-    let flags = [Flags::default(), Flags { no_rollback: true, ..Default::default() }, Flags { keep_going: true, ..Default::default() }];
+    let flags = [
+        Flags::default(),
+        Flags { no_rollback: true, ..Default::default() },
+        Flags { keep_going: true, ..Default::default() },
+    ];
     for (flags, code) in flags.into_iter().zip([6, 5, 5]) {
         let mut sim = Simulation::new();
         sim.missing_binaries.extend([Daemon::Gateway, Daemon::Worker(Pool::Push), Daemon::PluginHost]);
         sim.begin(OpKind::Start, &[], flags).unwrap();
         sim.advance_ms(3000);
-        let mut named: Vec<&str> = sim.last_result().message.split("; ").filter_map(|part| Some(part.split_once(" failed: ")?.0)).collect();
+        let mut named: Vec<&str> =
+            sim.last_result().message.split("; ").filter_map(|part| Some(part.split_once(" failed: ")?.0)).collect();
         named.sort_unstable();
         assert_eq!((sim.last_result().code(), named), (code, vec!["gateway@0", "plugin-host@0", "worker.push@0"]));
     }
@@ -333,9 +355,11 @@ fn failed_start_waits_briefly_for_starting_daemons() {
 #[test]
 fn clean_stop_reports_no_degraded_daemon() {
     let cascade = Flags { cascade: true, ..Default::default() };
-    for (kind, names, flags) in
-        [(OpKind::Stop, &[][..], Flags::default()), (OpKind::Restart, &[], Flags::default()), (OpKind::Stop, &["api"], cascade)]
-    {
+    for (kind, names, flags) in [
+        (OpKind::Stop, &[][..], Flags::default()),
+        (OpKind::Restart, &[], Flags::default()),
+        (OpKind::Stop, &["api"], cascade),
+    ] {
         let mut sim = Simulation::new();
         sim.start();
         sim.ignore_sigterm.push(slot0(Daemon::PluginHost));
@@ -351,7 +375,9 @@ fn clean_stop_reports_no_degraded_daemon() {
 
 #[test]
 fn no_rollback_and_keep_going_leave_daemons_running() {
-    for (flags, live) in [(Flags { no_rollback: true, ..Default::default() }, 6), (Flags { keep_going: true, ..Default::default() }, 6)] {
+    for (flags, live) in
+        [(Flags { no_rollback: true, ..Default::default() }, 6), (Flags { keep_going: true, ..Default::default() }, 6)]
+    {
         let mut sim = Simulation::new();
         sim.missing_binaries.push(Daemon::Worker(Pool::Push));
         sim.begin(OpKind::Start, &[], flags).unwrap();
@@ -390,9 +416,13 @@ fn three_consecutive_misses_count_as_hang() {
     let mut sim = Simulation::new();
     sim.start();
     let user = slot0(Daemon::Worker(Pool::User));
-    for outcome in
-        [ProbeResult::NoResponse, ProbeResult::NoResponse, ProbeResult::Responded, ProbeResult::NoResponse, ProbeResult::NoResponse]
-    {
+    for outcome in [
+        ProbeResult::NoResponse,
+        ProbeResult::NoResponse,
+        ProbeResult::Responded,
+        ProbeResult::NoResponse,
+        ProbeResult::NoResponse,
+    ] {
         sim.send_event(user, ProcessEvent::LivenessChecked(outcome));
     }
     assert_eq!(sim.state(user), State::Suspect);
@@ -499,7 +529,8 @@ fn step() -> impl Strategy<Value = Step> {
         2 => prop::option::of(target.clone()).prop_map(Step::Start),
         2 => (prop::option::of(target.clone()), any::<bool>()).prop_map(|(index, f)| Step::Stop(index, f)),
         2 => prop::option::of(target.clone()).prop_map(Step::Restart),
-        2 => (prop::option::of(target.clone()), 0..3u32, 0..3u32, 0..3u32).prop_map(|(index, u, c, s)| Step::Roll(index, u, c, s)),
+        2 => (prop::option::of(target.clone()), 0..3u32, 0..3u32, 0..3u32)
+            .prop_map(|(index, u, c, s)| Step::Roll(index, u, c, s)),
         1 => target.clone().prop_map(Step::ForceStop),
         1 => (0..6u64).prop_map(Step::Cancel),
         1 => target.clone().prop_map(Step::Hold),
@@ -529,21 +560,40 @@ impl Simulation {
         match step {
             Step::Exit(index, code) => self.send_event(self.pick(index), ProcessEvent::Exited(Exit::Code(code))),
             Step::Serving(index, serving) => self.send_event(self.pick(index), ProcessEvent::Serving(serving)),
-            Step::MissCheck(index) => self.send_event(self.pick(index), ProcessEvent::LivenessChecked(ProbeResult::NoResponse)),
-            Step::Probe(index, alive) => self
-                .send_event(self.pick(index), ProcessEvent::Probed(if alive { ProbeResult::Responded } else { ProbeResult::NoResponse })),
+            Step::MissCheck(index) => {
+                self.send_event(self.pick(index), ProcessEvent::LivenessChecked(ProbeResult::NoResponse))
+            }
+            Step::Probe(index, alive) => self.send_event(
+                self.pick(index),
+                ProcessEvent::Probed(if alive { ProbeResult::Responded } else { ProbeResult::NoResponse }),
+            ),
             Step::LoseHealth(index) => self.send_event(self.pick(index), ProcessEvent::HealthLost),
             Step::Advance(ms) => self.advance_ms(ms),
             Step::Start(index) => op(self, OpKind::Start, name(self, index), Flags::default()),
-            Step::Stop(index, fast) => op(self, OpKind::Stop, name(self, index), Flags { fast, cascade: true, ..Default::default() }),
+            Step::Stop(index, fast) => {
+                op(self, OpKind::Stop, name(self, index), Flags { fast, cascade: true, ..Default::default() })
+            }
             Step::Restart(index) => op(self, OpKind::Restart, name(self, index), Flags::default()),
             Step::Roll(index, max_unavailable, canary, surge) => {
-                op(self, OpKind::Roll, name(self, index), Flags { max_unavailable, canary, surge, ..Default::default() });
+                op(
+                    self,
+                    OpKind::Roll,
+                    name(self, index),
+                    Flags { max_unavailable, canary, surge, ..Default::default() },
+                );
             }
-            Step::ForceStop(index) => op(self, OpKind::Stop, name(self, Some(index)), Flags { force_alone: true, ..Default::default() }),
+            Step::ForceStop(index) => {
+                op(self, OpKind::Stop, name(self, Some(index)), Flags { force_alone: true, ..Default::default() })
+            }
             Step::Cancel(offset) => {
-                let latest =
-                    self.table.ops().iter().map(Op::id).chain(self.table.queued_requests().map(|index| index.id)).max().unwrap_or(0);
+                let latest = self
+                    .table
+                    .ops()
+                    .iter()
+                    .map(Op::id)
+                    .chain(self.table.queued_requests().map(|index| index.id))
+                    .max()
+                    .unwrap_or(0);
                 drop(self.table.cancel(self.now, latest.saturating_sub(offset), "a test"));
                 self.tick();
             }
@@ -557,7 +607,9 @@ impl Simulation {
             Step::IgnoreSigterm(index) => self.ignore_sigterm.push(self.pick(index)),
             Step::NeverReady(index) => self.never_ready.push(self.pick(index)),
             Step::RemoveBinary(index) => self.missing_binaries.push(self.pick(index).daemon),
-            Step::ClearFaults => (self.ignore_sigterm, self.never_ready, self.missing_binaries) = (Vec::new(), Vec::new(), Vec::new()),
+            Step::ClearFaults => {
+                (self.ignore_sigterm, self.never_ready, self.missing_binaries) = (Vec::new(), Vec::new(), Vec::new())
+            }
         }
     }
 }
@@ -570,10 +622,11 @@ fn pending_op_count(sim: &Simulation) -> usize {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(ProptestConfig::default().cases / 4))]
 
-    /// With any sequence of events, the invariants of `ProcessTable::check` and the assertions of the simulation hold. A full stop always ends. A
-    /// start after it always reaches Ready, once the simulated processes obey again.
+    /// With any sequence of events, the invariants of `ProcessTable::check` and the assertions of the simulation hold.
+    /// A full stop always ends. A start after it always reaches Ready, once the simulated processes obey again.
     #[test]
-    fn invariants_hold_and_node_can_always_restart(steps in prop::collection::vec(step(), 1..60), start_parallelism in 0u16..4, spec in tuning::any_spec()) {
+    fn invariants_hold_and_node_can_always_restart(steps in prop::collection::vec(step(), 1..60),
+        start_parallelism in 0u16..4, spec in tuning::any_spec()) {
         let mut sim = Simulation::with_spec(NodeSpec { start_parallelism: NonZeroU16::new(start_parallelism), ..spec });
         sim.start();
         for step in steps {

@@ -34,7 +34,13 @@ impl ProcessTable {
     /// Reports that an instance is gone because its slot was removed.
     pub(super) fn report_removed(&mut self, name: InstanceName, generation: u64, from: State) {
         if from != State::Down {
-            self.actions.push(transition_action(name, generation, [from, State::Down], EventCause::Scale, "worker removed".into()));
+            self.actions.push(transition_action(
+                name,
+                generation,
+                [from, State::Down],
+                EventCause::Scale,
+                "worker removed".into(),
+            ));
         }
     }
 
@@ -50,7 +56,9 @@ impl ProcessTable {
         }
         match to {
             State::Down if self.held.contains(&instance.name) => EventCause::Command,
-            State::Exited => EventCause::for_crash(&crate::table::cause::Cause::Exit(crate::table::cause::Exit::Code(0))),
+            State::Exited => {
+                EventCause::for_crash(&crate::table::cause::Cause::Exit(crate::table::cause::Exit::Code(0)))
+            }
             State::Down => EventCause::Stop,
             State::Waiting | State::Blocked => EventCause::Dependency,
             State::Spawning | State::Starting => EventCause::Start,
@@ -71,7 +79,13 @@ impl ProcessTable {
 }
 
 /// Event for an instance that entered another state.
-fn transition_action(name: InstanceName, generation: u64, [from, to]: [State; 2], cause: EventCause, text: String) -> Action {
+fn transition_action(
+    name: InstanceName,
+    generation: u64,
+    [from, to]: [State; 2],
+    cause: EventCause,
+    text: String,
+) -> Action {
     Action::ReportTransition(Box::new(pb::Event {
         kind: "state".into(),
         instance: name.to_string(),

@@ -1,5 +1,5 @@
-//! Restarts a daemon that is alive but has reported for too long that it cannot take work (`docs/faults.md`, row 11). This only happens if
-//! its policy sets `unreadyRestart`.
+//! Restarts a daemon that is alive but has reported for too long that it cannot take work (`docs/faults.md`, row 11).
+//! This only happens if its policy sets `unreadyRestart`.
 
 use wk_types::InstanceName;
 
@@ -8,8 +8,8 @@ use crate::table::backoff::Time;
 use crate::table::cause::Cause;
 
 impl ProcessTable {
-    /// Restarts daemons that have reported "not ready" for longer than `unreadyRestart`. Time in which a required daemon is missing does
-    /// not count, because a restart would not help then.
+    /// Restarts daemons that have reported "not ready" for longer than `unreadyRestart`. Time in which a required
+    /// daemon is missing does not count, because a restart would not help then.
     pub(super) fn restart_unready(&mut self, now: Time) {
         if self.spec.daemons.values().all(|d| d.policy.unready_restart.is_none()) {
             return;
@@ -33,9 +33,9 @@ impl ProcessTable {
     fn is_unready(&self, name: InstanceName) -> bool {
         let has_policy = self.spec.daemons.get(&name.daemon).is_some_and(|d| d.policy.unready_restart.is_some());
         let reports_unready = |i: &super::Instance| {
-            i.process
-                .as_ref()
-                .is_some_and(|p| p.times.ready.is_some() && !p.serving && p.termination.is_none() && p.unconfirmed_since.is_none())
+            i.process.as_ref().is_some_and(|p| {
+                p.times.ready.is_some() && !p.serving && p.termination.is_none() && p.unconfirmed_since.is_none()
+            })
         };
         has_policy
             && self.instances.get(&name).is_some_and(reports_unready)

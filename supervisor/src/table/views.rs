@@ -8,7 +8,10 @@ use wk_proto::lifecycle::v1::ActivateReply;
 use wk_proto::node::v1 as node;
 use wk_types::{Daemon, InstanceName};
 
-use super::{InactiveState, Instance, LastExit, LiveProcess, Op, OpKind, ProcessTable, QueuedRequest, State, TerminationStep, severity};
+use super::{
+    InactiveState, Instance, LastExit, LiveProcess, Op, OpKind, ProcessTable, QueuedRequest, State, TerminationStep,
+    severity,
+};
 use crate::observe::timing::StartTiming;
 use crate::spec::NodeSpec;
 use crate::table::backoff::Time;
@@ -86,8 +89,8 @@ impl ProcessTable {
         self.admitted
     }
 
-    /// Whether the last process ended through no fault of its own: it was killed or stopped from outside, ran out of memory, or was killed
-    /// at the deadline of a stop.
+    /// Whether the last process ended through no fault of its own: it was killed or stopped from outside, ran out of
+    /// memory, or was killed at the deadline of a stop.
     pub fn was_killed(&self, name: InstanceName) -> bool {
         self.instances.get(&name).and_then(|i| i.last_exit.as_ref()).is_some_and(|last_exit| last_exit.killed)
     }
@@ -205,7 +208,9 @@ impl ProcessTable {
             };
         }
         if process.times.activate.is_none() {
-            let failed = self.unready_requirements(now, instance.name).any(|i| matches!(i.inactive_state, InactiveState::Failed(_)));
+            let failed = self
+                .unready_requirements(now, instance.name)
+                .any(|i| matches!(i.inactive_state, InactiveState::Failed(_)));
             return if failed { State::Blocked } else { State::Waiting };
         }
         if process.unconfirmed_since.is_some() {
@@ -220,7 +225,8 @@ impl ProcessTable {
         }
     }
 
-    /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`docs/faults.md`, rows 75 and 76).
+    /// Whether a running daemon lacks a requirement. It keeps running and is shown as degraded (`docs/faults.md`, rows
+    /// 75 and 76).
     fn lacks_requirement(&self, name: InstanceName, process: &LiveProcess) -> bool {
         if !self.is_wanted(name) {
             // A stop makes the requirements unwanted too, but they keep serving until this daemon has ended.
@@ -252,19 +258,28 @@ impl ProcessTable {
         match &instance.inactive_state {
             InactiveState::Spawning => "fork and exec under way".into(),
             _ if !self.is_wanted(instance.name) => {
-                let last = instance.last_exit.as_ref().map_or(String::new(), |last_exit| format!(", last {}", last_exit.text()));
+                let last = instance
+                    .last_exit
+                    .as_ref()
+                    .map_or(String::new(), |last_exit| format!(", last {}", last_exit.text()));
                 format!("not wanted{last}")
             }
-            InactiveState::Idle if held => instance.last_exit.as_ref().map_or_else(|| "not started".into(), LastExit::text),
+            InactiveState::Idle if held => {
+                instance.last_exit.as_ref().map_or_else(|| "not started".into(), LastExit::text)
+            }
             InactiveState::Idle => "about to be started".into(),
-            InactiveState::Backoff { cause, .. } if held => format!("{}; `wkctl unhold` starts it", instance.cause_text(cause)),
+            InactiveState::Backoff { cause, .. } if held => {
+                format!("{}; `wkctl unhold` starts it", instance.cause_text(cause))
+            }
             InactiveState::Backoff { until, cause } => {
                 let wait = until.saturating_sub(now).as_secs_f64();
                 let flag = if instance.backoff.crash_loop_since().is_some() { "; crash loop" } else { "" };
                 format!("{}; next try in {wait:.1} s{flag}", instance.termination_text(cause))
             }
             InactiveState::Exited => "exit 0; its restart policy does not restart it, `wkctl start` starts it".into(),
-            InactiveState::Failed(cause) => format!("{}; not restarted, `wkctl start` tries again", instance.termination_text(cause)),
+            InactiveState::Failed(cause) => {
+                format!("{}; not restarted, `wkctl start` tries again", instance.termination_text(cause))
+            }
         }
     }
 
@@ -274,7 +289,9 @@ impl ProcessTable {
             let remaining = termination.deadline.saturating_sub(now).as_secs_f64();
             let reason = termination.cause.as_ref().map_or_else(|| "stopping".to_owned(), ToString::to_string);
             return match termination.step {
-                TerminationStep::Term if process.progress.is_active(now) => format!("{reason}; SIGTERM {since:.1} s ago, still working"),
+                TerminationStep::Term if process.progress.is_active(now) => {
+                    format!("{reason}; SIGTERM {since:.1} s ago, still working")
+                }
                 TerminationStep::Term => format!("{reason}; SIGTERM {since:.1} s ago, killed in {remaining:.1} s"),
                 TerminationStep::Abort | TerminationStep::Kill => format!("{reason}; being killed for {since:.1} s"),
                 TerminationStep::Stuck => format!("{reason}; not gone {since:.1} s after the first signal"),
@@ -293,7 +310,10 @@ impl ProcessTable {
             State::Degraded => self.degraded_reason(now, name, process.serving),
             State::Starting if !process.wait_reason.is_empty() => process.wait_reason.clone(),
             State::Starting if process.progress.is_active(now) => {
-                format!("not ready {:.1} s after its start, still working", now.saturating_sub(process.times.spawn).as_secs_f64())
+                format!(
+                    "not ready {:.1} s after its start, still working",
+                    now.saturating_sub(process.times.spawn).as_secs_f64()
+                )
             }
             State::Starting if process.times.first_response.is_none() => "no health answer yet".into(),
             State::Starting => {
@@ -304,19 +324,27 @@ impl ProcessTable {
         }
     }
 
-    /// Reason for a degraded state, with the required daemons that are missing. `serving`: the daemon still works without them.
+    /// Reason for a degraded state, with the required daemons that are missing. `serving`: the daemon still works
+    /// without them.
     fn degraded_reason(&self, now: Time, name: InstanceName, serving: bool) -> String {
         let unready = self.unready_requirements(now, name).filter(|i| self.has_slot(i.name)).take(MISSING_SHOWN_MAX);
-        let list: Vec<String> = unready.map(|i| format!("{} is {}", i.name, state_name(self.state(now, i).into()))).collect();
+        let list: Vec<String> =
+            unready.map(|i| format!("{} is {}", i.name, state_name(self.state(now, i).into()))).collect();
         let sep = if list.is_empty() { "" } else { ": " };
-        format!("{}{sep}{}", if serving { "what it needs is away" } else { "says it cannot take work" }, list.join(", "))
+        format!(
+            "{}{sep}{}",
+            if serving { "what it needs is away" } else { "says it cannot take work" },
+            list.join(", ")
+        )
     }
 
     fn waiting_reason(&self, now: Time, name: InstanceName) -> String {
         let (mut list, mut more) = (Vec::new(), 0);
         for instance in self.unready_requirements(now, name) {
             match &instance.inactive_state {
-                InactiveState::Failed(cause) => return format!("{} failed: {}", instance.name, instance.cause_text(cause)),
+                InactiveState::Failed(cause) => {
+                    return format!("{} failed: {}", instance.name, instance.cause_text(cause));
+                }
                 _ if list.len() < MISSING_SHOWN_MAX => list.push(instance.name.to_string()),
                 _ => more += 1,
             }
@@ -332,7 +360,9 @@ impl ProcessTable {
     #[must_use]
     pub fn cause_chain(&self, now: Time, name: InstanceName) -> Vec<InstanceView> {
         let mut chain: Vec<InstanceView> = self.view(now, name).into_iter().collect();
-        while let Some(last) = chain.last().filter(|v| matches!(v.state, State::Waiting | State::Blocked | State::Degraded)) {
+        while let Some(last) =
+            chain.last().filter(|v| matches!(v.state, State::Waiting | State::Blocked | State::Degraded))
+        {
             let unready: Vec<InstanceName> = self.unready_requirements(now, last.name).map(|i| i.name).collect();
             // Prefer a required daemon that has failed to one that is only waiting.
             let worst = unready.into_iter().filter_map(|n| self.view(now, n)).max_by_key(|v| severity(v.state));
@@ -345,11 +375,17 @@ impl ProcessTable {
     }
 
     /// Node table for [`node::node_table_server::NodeTable`]. `socket_paths` returns the socket paths of a generation.
-    pub fn node_table(&self, now: Time, node_id: u32, socket_paths: impl Fn(InstanceName, u64) -> (String, String)) -> node::Table {
+    pub fn node_table(
+        &self,
+        now: Time,
+        node_id: u32,
+        socket_paths: impl Fn(InstanceName, u64) -> (String, String),
+    ) -> node::Table {
         let socket_paths = &socket_paths;
         let is_published = |i: &&Instance| i.generation > 0 && (i.process.is_some() || self.is_wanted(i.name));
         let rows = self.instances.values().filter(is_published).flat_map(|i| {
-            // Publish an instance as Ready if it is degraded only because a required daemon is missing. That daemon has its own row.
+            // Publish an instance as Ready if it is degraded only because a required daemon is missing. That daemon has
+            // its own row.
             let state = match self.process_state(now, i) {
                 State::Degraded if i.is_ready() => State::Ready,
                 state => state,
@@ -381,8 +417,12 @@ impl ProcessTable {
                 }
             })
         });
-        let table_header =
-            TableHeader { epoch: self.bucket_owners.epoch(), node_id, admitted: self.admitted, quiescing: self.ops.is_quiescing() };
+        let table_header = TableHeader {
+            epoch: self.bucket_owners.epoch(),
+            node_id,
+            admitted: self.admitted,
+            quiescing: self.ops.is_quiescing(),
+        };
         wk_node::table::build(table_header, rows, pools)
     }
 }

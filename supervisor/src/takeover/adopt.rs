@@ -1,8 +1,8 @@
 //! Finds the processes that a killed supervisor left running, checks them, and adopts or ends them.
 //!
-//! A recorded process id is trusted only if the process has the recorded start time and carries the marker (`WK_INSTANCE`, `WK_RUNTIME`) in
-//! its environment. A pidfd makes sure that both checks are about the same process. Later the process also has to report its random
-//! identity on its health socket.
+//! A recorded process id is trusted only if the process has the recorded start time and carries the marker
+//! (`WK_INSTANCE`, `WK_RUNTIME`) in its environment. A pidfd makes sure that both checks are about the same process.
+//! Later the process also has to report its random identity on its health socket.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -49,9 +49,9 @@ pub struct ProcessScan {
     pub terminated: Vec<String>,
 }
 
-/// Finds the processes of the node with runtime folder `dir`, first in the saved registry and then by their marker. Ends those that do not
-/// match a daemon of `spec`, because the configuration has changed meanwhile. `stored_pidfds`: pidfds that systemd kept, which give the exit status
-/// of ended processes.
+/// Finds the processes of the node with runtime folder `dir`, first in the saved registry and then by their marker.
+/// Ends those that do not match a daemon of `spec`, because the configuration has changed meanwhile. `stored_pidfds`:
+/// pidfds that systemd kept, which give the exit status of ended processes.
 #[must_use]
 pub fn scan_processes(
     dir: &Path,
@@ -72,7 +72,13 @@ pub fn scan_processes(
                     scan.dead.push((instance.name, Exit::Unknown));
                 }
                 Ok(process) => {
-                    scan.alive.push(WatchedProcess { marker, pid: run.pid, start_time: *start_time, process, recorded: true });
+                    scan.alive.push(WatchedProcess {
+                        marker,
+                        pid: run.pid,
+                        start_time: *start_time,
+                        process,
+                        recorded: true,
+                    });
                 }
                 Err(Exit::Unknown) => {
                     let status = stored_pidfds.get(&instance.name).and_then(|fd| sys::exit_status(fd.as_fd()));
@@ -98,7 +104,13 @@ pub fn scan_processes(
         match verify(dir, &stray.marker, stray.pid, None) {
             Ok(process) if is_adoptable => {
                 let start_time = proc::stat(stray.pid).map_or(0, |stat| stat.starttime);
-                scan.alive.push(WatchedProcess { marker: stray.marker, pid: stray.pid, start_time, process, recorded: false });
+                scan.alive.push(WatchedProcess {
+                    marker: stray.marker,
+                    pid: stray.pid,
+                    start_time,
+                    process,
+                    recorded: false,
+                });
             }
             Ok(process) => to_terminate.push((stray, process)),
             Err(_) => {}
@@ -115,18 +127,21 @@ pub fn terminate_strays(dir: &Path, wait_policy: &WaitPolicy<'_>) -> Vec<String>
     terminate_all(MarkerScan::scan().for_node(dir).filter_map(with_process).collect(), wait_policy)
 }
 
-/// Checks the start time and marker of a process. Opens the pidfd first, so that the checks and the pidfd refer to the same process.
+/// Checks the start time and marker of a process. Opens the pidfd first, so that the checks and the pidfd refer to the
+/// same process.
 fn verify(dir: &Path, marker: &Marker, pid: u32, start_time: Option<u64>) -> Result<Process, Exit> {
     let (raw, pidfd) = proc::open_pidfd(pid).ok_or(Exit::Unknown)?;
     let stat = proc::stat(pid).filter(|stat| start_time.is_none_or(|at| stat.starttime == at)).ok_or(Exit::Unknown)?;
-    let process = Process::from_existing(raw, pidfd, &marker.identity(), stat.ppid.unsigned_abs() == std::process::id());
+    let process =
+        Process::from_existing(raw, pidfd, &marker.identity(), stat.ppid.unsigned_abs() == std::process::id());
     if !proc::is_live(&stat) {
         return Err(process.reap());
     }
     let is_match = match environment(pid) {
-        Ok(vars) => parse_environment(&vars).is_some_and(|(found_marker, runtime_dir)| found_marker == *marker && runtime_dir == dir),
-        // The start time matches, within the same boot. A process that hides its environment has to prove its identity on its health socket
-        // later.
+        Ok(vars) => parse_environment(&vars)
+            .is_some_and(|(found_marker, runtime_dir)| found_marker == *marker && runtime_dir == dir),
+        // The start time matches, within the same boot. A process that hides its environment has to prove its identity
+        // on its health socket later.
         Err(err) => start_time.is_some() && matches!(err, ProcError::PermissionDenied(_)),
     };
     if is_match { Ok(process) } else { Err(Exit::Unknown) }
@@ -145,15 +160,20 @@ fn has_args(pid: u32, args: &[&str]) -> bool {
     cmdline.iter().skip(1).eq(args)
 }
 
-/// Waits for processes whose fork was begun but whose result was not recorded. Before its exec such a process shows no marker, but it holds
-/// the lock of its instance.
+/// Waits for processes whose fork was begun but whose result was not recorded. Before its exec such a process shows no
+/// marker, but it holds the lock of its instance.
 fn await_intents(dir: &Path, intents: &[Intent]) {
     let deadline = Instant::now() + SPAWN_INTENT_TIMEOUT;
     for intent in intents {
         let is_visible = || {
-            MarkerScan::scan().for_node(dir).any(|s| s.marker.name.to_string() == intent.name && s.marker.incarnation == intent.incarnation)
+            MarkerScan::scan()
+                .for_node(dir)
+                .any(|s| s.marker.name.to_string() == intent.name && s.marker.incarnation == intent.incarnation)
         };
-        while lock_is_held(&dir.join("l").join(format!("{}.lock", intent.name))) && !is_visible() && Instant::now() < deadline {
+        while lock_is_held(&dir.join("l").join(format!("{}.lock", intent.name)))
+            && !is_visible()
+            && Instant::now() < deadline
+        {
             std::thread::park_timeout(SPAWN_INTENT_TIMEOUT / 100);
         }
     }
@@ -164,19 +184,20 @@ fn lock_is_held(path: &Path) -> bool {
     matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock))
 }
 
-/// Copies socket `inode` out of one of these processes. This needs the right to trace the process (same user, and no stricter rule of the
-/// system). `None`: the socket cannot be copied.
+/// Copies socket `inode` out of one of these processes. This needs the right to trace the process (same user, and no
+/// stricter rule of the system). `None`: the socket cannot be copied.
 pub fn copy_socket<'a>(holders: impl Iterator<Item = &'a WatchedProcess>, inode: u64) -> Option<OwnedFd> {
     holders.into_iter().find_map(|found| {
         let fds = proc::process(found.pid)?.fd().ok()?.flatten();
         let matching = fds.filter(|fd| matches!(fd.target, FDTarget::Socket(entry) if entry == inode));
-        let mut copies = matching.filter_map(|entry| match pidfd_getfd(found.process.pidfd(), entry.fd, PidfdGetfdFlags::empty()) {
-            Ok(fd) => Some(fd),
-            Err(err) => {
-                tracing::warn!(pid = found.pid, %err, "listener cannot be copied from its daemon");
-                None
-            }
-        });
+        let mut copies =
+            matching.filter_map(|entry| match pidfd_getfd(found.process.pidfd(), entry.fd, PidfdGetfdFlags::empty()) {
+                Ok(fd) => Some(fd),
+                Err(err) => {
+                    tracing::warn!(pid = found.pid, %err, "listener cannot be copied from its daemon");
+                    None
+                }
+            });
         // The number may belong to another file by now, so check the socket itself.
         copies.find(|fd| socket_inode(fd) == Some(inode))
     })
@@ -198,8 +219,11 @@ mod tests {
         if !sys::has_pidfd_info() {
             return;
         }
-        let mut child =
-            std::process::Command::new("sh").args(["-c", "read line; exit 42"]).stdin(std::process::Stdio::piped()).spawn().unwrap();
+        let mut child = std::process::Command::new("sh")
+            .args(["-c", "read line; exit 42"])
+            .stdin(std::process::Stdio::piped())
+            .spawn()
+            .unwrap();
         let (pid, start_time) = (child.id(), proc::stat(child.id()).unwrap().starttime);
         let (_, pidfd) = proc::open_pidfd(pid).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(42));
@@ -230,7 +254,11 @@ mod tests {
         let myself = std::process::id();
         let dir = Path::new("/nowhere");
         assert_eq!(verify(dir, &marker, myself, Some(1)).err(), Some(Exit::Unknown), "start time");
-        assert_eq!(verify(dir, &marker, myself, proc::stat(myself).map(|stat| stat.starttime)).err(), Some(Exit::Unknown), "marker");
+        assert_eq!(
+            verify(dir, &marker, myself, proc::stat(myself).map(|stat| stat.starttime)).err(),
+            Some(Exit::Unknown),
+            "marker"
+        );
         assert_eq!(verify(dir, &marker, u32::MAX, None).err(), Some(Exit::Unknown), "number");
     }
 

@@ -22,7 +22,8 @@ pub fn replace(dir: &Path) -> bool {
 }
 
 async fn stop_if_idle(dir: &Path) -> Option<()> {
-    let mut client = SupervisorClient::new(timeout(REPLACE_TIMEOUT, wk_rpc::dial(dir.join("control.sock"))).await.ok()?.ok()?);
+    let mut client =
+        SupervisorClient::new(timeout(REPLACE_TIMEOUT, wk_rpc::dial(dir.join("control.sock"))).await.ok()?.ok()?);
     let status = timeout(REPLACE_TIMEOUT, client.status(pb::StatusRequest::default())).await.ok()?.ok()?.into_inner();
     if status.overall != "down" {
         return None;

@@ -1,8 +1,9 @@
-//! Saves the last valid configuration in the runtime folder, so that the next supervisor can use it if the file is invalid by then.
+//! Saves the last valid configuration in the runtime folder, so that the next supervisor can use it if the file is
+//! invalid by then.
 //!
-//! After a supervisor was killed, the next one must manage the running daemons, even if the file is invalid by then. It finds the runtime
-//! folder in the environment of the daemons, so it does not need the file for that. The folder is a tmpfs, and only this user can read the
-//! saved file, which contains secrets.
+//! After a supervisor was killed, the next one must manage the running daemons, even if the file is invalid by then. It
+//! finds the runtime folder in the environment of the daemons, so it does not need the file for that. The folder is a
+//! tmpfs, and only this user can read the saved file, which contains secrets.
 
 use std::fs;
 use std::io;
@@ -60,8 +61,11 @@ impl ConfigOrigin {
     fn new(source: &ConfigSource, env: &Env) -> Self {
         let path = |p: &Option<PathBuf>| p.as_ref().map(|p| std::path::absolute(p).unwrap_or_else(|_| p.clone()));
         let is_relevant = |name: &str| name.starts_with("WK_") && !IGNORED_ENV_VARS.iter().any(|a| name.starts_with(a));
-        let mut vars: Vec<_> =
-            env.iter().filter(|(name, _)| is_relevant(name)).map(|(name, value)| (name.to_owned(), fnv1a(value.as_bytes()))).collect();
+        let mut vars: Vec<_> = env
+            .iter()
+            .filter(|(name, _)| is_relevant(name))
+            .map(|(name, value)| (name.to_owned(), fnv1a(value.as_bytes())))
+            .collect();
         vars.sort();
         Self { paths: [path(&source.file), path(&source.data), path(&source.runtime)], vars }
     }
@@ -82,8 +86,8 @@ pub fn remove(dir: &Path) -> io::Result<()> {
     ignore_not_found(fs::remove_file(dir.join(FILE_NAME)))
 }
 
-/// Loads the configuration. If daemons with the same configuration source run without a supervisor, keeps their runtime folder. If the file
-/// is refused, keeps their whole configuration.
+/// Loads the configuration. If daemons with the same configuration source run without a supervisor, keeps their runtime
+/// folder. If the file is refused, keeps their whole configuration.
 ///
 /// # Errors
 /// The configuration is refused, and no such daemons are running.
@@ -122,7 +126,11 @@ mod tests {
 
     #[test]
     fn origin_distinguishes_nodes_sharing_a_file() {
-        let source = |data: &str| ConfigSource { file: Some("/etc/x.yaml".into()), data: Some(data.into()), ..ConfigSource::default() };
+        let source = |data: &str| ConfigSource {
+            file: Some("/etc/x.yaml".into()),
+            data: Some(data.into()),
+            ..ConfigSource::default()
+        };
         let env = |id: &str| Env::from_pairs([("WK_CLUSTER_NODEID", id), ("WK_LOG", id), ("PATH", id)]);
         assert_ne!(ConfigOrigin::new(&source("/a"), &env("1")), ConfigOrigin::new(&source("/b"), &env("1")));
         assert_ne!(ConfigOrigin::new(&source("/a"), &env("1")), ConfigOrigin::new(&source("/a"), &env("2")));
@@ -138,9 +146,16 @@ mod tests {
             json: String::new(),
             folder: folder.map(Into::into),
         };
-        assert_eq!(saved(Some("/home/im")).env_in_saved_folder(&env).unwrap().working_dir(), Some(Path::new("/home/im")));
-        assert!(saved(Some("/srv/im")).env_in_saved_folder(&env).is_none() && saved(None).env_in_saved_folder(&env).is_none());
-        let older: LastConfig = serde_json::from_str(r#"{"origin":{"paths":[null,null,null],"vars":[]},"json":""}"#).unwrap();
+        assert_eq!(
+            saved(Some("/home/im")).env_in_saved_folder(&env).unwrap().working_dir(),
+            Some(Path::new("/home/im"))
+        );
+        assert!(
+            saved(Some("/srv/im")).env_in_saved_folder(&env).is_none()
+                && saved(None).env_in_saved_folder(&env).is_none()
+        );
+        let older: LastConfig =
+            serde_json::from_str(r#"{"origin":{"paths":[null,null,null],"vars":[]},"json":""}"#).unwrap();
         assert_eq!(older.folder, None, "an earlier release did not write it");
     }
 }

@@ -1,4 +1,5 @@
-//! Markers in the environment of all processes of a node (`WK_INSTANCE`, `WK_RUNTIME`), and the search for these processes.
+//! Markers in the environment of all processes of a node (`WK_INSTANCE`, `WK_RUNTIME`), and the search for these
+//! processes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -50,7 +51,8 @@ pub(crate) struct MarkedProcess {
     pub(crate) is_session_leader: bool,
 }
 
-/// All visible processes of the machine that carry a marker. Reading an environment takes 15 µs, so all callers share one search.
+/// All visible processes of the machine that carry a marker. Reading an environment takes 15 µs, so all callers share
+/// one search.
 #[derive(Debug)]
 pub struct MarkerScan(Vec<MarkedProcess>);
 
@@ -74,16 +76,19 @@ impl MarkerScan {
         self.0.iter().map(|s| s.runtime_dir.as_path()).collect()
     }
 
-    /// Processes of the node whose runtime folder is `dir`. In a container, the same path may be the folder of another node.
+    /// Processes of the node whose runtime folder is `dir`. In a container, the same path may be the folder of another
+    /// node.
     pub(super) fn for_node(self, dir: &Path) -> impl Iterator<Item = MarkedProcess> {
         let own_folder_id = folder_id("self", dir);
         self.0.into_iter().filter(move |s| s.runtime_dir == dir && folder_id(&s.pid.to_string(), dir) == own_folder_id)
     }
 }
 
-/// Device and inode of a folder, as a process sees it. `None`: the folder does not exist there, or the kernel is too old to tell (before Linux 5.6).
+/// Device and inode of a folder, as a process sees it. `None`: the folder does not exist there, or the kernel is too
+/// old to tell (before Linux 5.6).
 fn folder_id(process: &str, path: &Path) -> Option<(u64, u64)> {
-    let root = open(Path::new("/proc").join(process).join("root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
+    let root =
+        open(Path::new("/proc").join(process).join("root"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()?;
     let folder = openat2(root, path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::IN_ROOT).ok()?;
     fstat(folder).ok().map(|stat| (stat.st_dev, stat.st_ino))
 }
@@ -104,7 +109,9 @@ pub(super) fn environment(pid: u32) -> Result<Environment, ProcError> {
 pub fn kill_marked(identity: &str) -> usize {
     let is_marked = |pid: &u32| has_marker(*pid, identity);
     // Open a pidfd, then check the marker again, so that a process that has reused the pid is not killed.
-    let try_kill = |pid: &u32| proc::open_pidfd(*pid).is_some_and(|(_, fd)| is_marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok());
+    let try_kill = |pid: &u32| {
+        proc::open_pidfd(*pid).is_some_and(|(_, fd)| is_marked(pid) && pidfd_send_signal(&fd, Signal::KILL).is_ok())
+    };
     proc::processes().map(|process| process.pid().unsigned_abs()).filter(is_marked).filter(try_kill).count()
 }
 
@@ -124,7 +131,11 @@ mod tests {
     fn spawn_marked(program: &str, args: &[&str], setup: &str, dir: &Path) -> (Child, String) {
         let script = format!("{setup} echo ready || exit; exec cat");
         let mut command = Command::new(program);
-        command.args(args).args(["sh", "-c", &script]).env("WK_INSTANCE", "api@0/1/00000000000000ab").env("WK_RUNTIME", dir);
+        command
+            .args(args)
+            .args(["sh", "-c", &script])
+            .env("WK_INSTANCE", "api@0/1/00000000000000ab")
+            .env("WK_RUNTIME", dir);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -137,7 +148,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut local, _) = spawn_marked("env", &[], "", dir.path());
         let unshare_flag = if rustix::process::getuid().is_root() { "--mount" } else { "-rm" };
-        let (mut other, ready) = spawn_marked("unshare", &[unshare_flag], "mount -t tmpfs none \"$WK_RUNTIME\" &&", dir.path());
+        let (mut other, ready) =
+            spawn_marked("unshare", &[unshare_flag], "mount -t tmpfs none \"$WK_RUNTIME\" &&", dir.path());
         let found: Vec<u32> = MarkerScan::scan().for_node(dir.path()).map(|process| process.pid).collect();
         let expected = vec![local.id()];
         for child in [&mut local, &mut other] {

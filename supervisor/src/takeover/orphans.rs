@@ -1,5 +1,5 @@
-//! Adopts orphans of the daemons (`PR_SET_CHILD_SUBREAPER`), so that processes that a daemon leaves behind are found among the supervisor's
-//! children.
+//! Adopts orphans of the daemons (`PR_SET_CHILD_SUBREAPER`), so that processes that a daemon leaves behind are found
+//! among the supervisor's children.
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, pidfd_send_signal, waitid};
 
@@ -11,18 +11,19 @@ pub fn become_subreaper() -> std::io::Result<()> {
     nix::sys::prctl::set_child_subreaper(true).map_err(Into::into)
 }
 
-/// Children for which `is_known` is false. All children belong to the main thread: it starts the daemons, and the kernel gives orphans to the
-/// first live thread of their new parent.
+/// Children for which `is_known` is false. All children belong to the main thread: it starts the daemons, and the
+/// kernel gives orphans to the first live thread of their new parent.
 pub fn unknown_children(is_known: impl Fn(u32) -> bool) -> Vec<u32> {
     proc::children().into_iter().filter(|pid| !is_known(*pid)).collect()
 }
 
-/// Orphans among `candidates` that a daemon with this pid and marker left behind: they are in its session or have its marker. They are
-/// children that are not reaped yet, so their pids cannot belong to other processes.
+/// Orphans among `candidates` that a daemon with this pid and marker left behind: they are in its session or have its
+/// marker. They are children that are not reaped yet, so their pids cannot belong to other processes.
 pub fn left_by(leader: u32, identity: &str, candidates: &[u32]) -> Vec<u32> {
     let is_leftover = |pid: &u32| {
-        proc::stat(*pid)
-            .is_some_and(|stat| proc::is_live(&stat) && (stat.session.unsigned_abs() == leader || marker::has_marker(*pid, identity)))
+        proc::stat(*pid).is_some_and(|stat| {
+            proc::is_live(&stat) && (stat.session.unsigned_abs() == leader || marker::has_marker(*pid, identity))
+        })
     };
     candidates.iter().copied().filter(is_leftover).collect()
 }
@@ -39,7 +40,8 @@ pub fn kill(orphans: &[u32]) {
 pub fn reap(is_known: impl Fn(u32) -> bool) -> usize {
     let is_zombie = |pid: &u32| proc::stat(*pid).is_some_and(|stat| stat.state == 'Z');
     let reaped = unknown_children(is_known).into_iter().filter(is_zombie).filter(|pid| {
-        let done = proc::open_pidfd(*pid).map(|(raw, _)| waitid(WaitId::Pid(raw), WaitIdOptions::EXITED | WaitIdOptions::NOHANG));
+        let done = proc::open_pidfd(*pid)
+            .map(|(raw, _)| waitid(WaitId::Pid(raw), WaitIdOptions::EXITED | WaitIdOptions::NOHANG));
         tracing::debug!(pid, ?done, "orphan reaped");
         matches!(done, Some(Ok(Some(_))))
     });

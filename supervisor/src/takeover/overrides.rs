@@ -1,5 +1,5 @@
-//! Stores pool sizes that a command has set. Such an override survives a restart of the supervisor. It ends when it equals the configured
-//! size, or when the configured size changes.
+//! Stores pool sizes that a command has set. Such an override survives a restart of the supervisor. It ends when it
+//! equals the configured size, or when the configured size changes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

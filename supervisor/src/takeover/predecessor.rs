@@ -60,14 +60,23 @@ pub fn configured_slots(config: &Config) -> BTreeMap<String, u16> {
     config.slots.iter().map(|(d, n)| (d.name().to_owned(), *n)).collect()
 }
 
-/// Looks for the node of an earlier supervisor and takes it over. The caller holds the locks, so no other supervisor is alive. `passed_fds`:
-/// descriptors that systemd kept. `is_reexec`: this process has only re-executed itself, so its children are unchanged.
+/// Looks for the node of an earlier supervisor and takes it over. The caller holds the locks, so no other supervisor is
+/// alive. `passed_fds`: descriptors that systemd kept. `is_reexec`: this process has only re-executed itself, so its
+/// children are unchanged.
 ///
 /// # Errors
 /// The epoch cannot be read, or old sockets cannot be removed.
-pub fn find(config: &Config, node_dirs: &NodeDirs, passed_fds: &mut PassedFds, is_reexec: bool) -> Result<InitialState, NodeDirsError> {
+pub fn find(
+    config: &Config,
+    node_dirs: &NodeDirs,
+    passed_fds: &mut PassedFds,
+    is_reexec: bool,
+) -> Result<InitialState, NodeDirsError> {
     let saved = ProcessRegistry::read(&node_dirs.registry_path());
-    let wait_policy = WaitPolicy { hard_timeouts: config.spec.hard_stop_timeouts(), on_progress: &|| notify::extend_timeout(&config.env) };
+    let wait_policy = WaitPolicy {
+        hard_timeouts: config.spec.hard_stop_timeouts(),
+        on_progress: &|| notify::extend_timeout(&config.env),
+    };
     let scan = adopt::scan_processes(
         node_dirs.dir(),
         saved.as_ref(),
@@ -82,7 +91,9 @@ pub fn find(config: &Config, node_dirs: &NodeDirs, passed_fds: &mut PassedFds, i
             .spec
             .daemons_in_process(name.daemon)
             .map(move |daemon| config.socket_paths(InstanceName { daemon, ..name }, generation).1);
-        links.chain([config.socket_paths(name, generation).0, config.log_socket_path(name, generation)]).collect::<Vec<_>>()
+        links
+            .chain([config.socket_paths(name, generation).0, config.log_socket_path(name, generation)])
+            .collect::<Vec<_>>()
     };
     node_dirs.remove_stale_sockets(&scan.alive.iter().flat_map(sockets).collect::<Vec<_>>())?;
     match saved {
@@ -91,12 +102,19 @@ pub fn find(config: &Config, node_dirs: &NodeDirs, passed_fds: &mut PassedFds, i
     }
 }
 
-/// Handles a start without a usable registry. Running processes of this node are found by their marker and adopted. The other instances are started.
+/// Handles a start without a usable registry. Running processes of this node are found by their marker and adopted. The
+/// other instances are started.
 fn start_fresh(config: &Config, node_dirs: &NodeDirs, scan: ProcessScan) -> Result<InitialState, NodeDirsError> {
     let epoch = node_dirs.next_epoch()?;
     let mut table = new_table(config, epoch);
     for found in &scan.alive {
-        table.adopt_unrecorded(Duration::ZERO, found.marker.name, found.marker.generation, found.pid, found.marker.incarnation);
+        table.adopt_unrecorded(
+            Duration::ZERO,
+            found.marker.name,
+            found.marker.generation,
+            found.pid,
+            found.marker.incarnation,
+        );
     }
     let ProcessScan { alive: children, terminated, .. } = scan;
     let inherited = InheritedState { children, ..InheritedState::default() };
@@ -155,14 +173,16 @@ fn restart_from_registry(
     saved: RegistryState,
     scan: ProcessScan,
 ) -> Result<InitialState, NodeDirsError> {
-    let mut initial = start_fresh(config, node_dirs, ProcessScan { terminated: scan.terminated, ..ProcessScan::default() })?;
+    let mut initial =
+        start_fresh(config, node_dirs, ProcessScan { terminated: scan.terminated, ..ProcessScan::default() })?;
     let mut desired = saved.node.desired.clone();
     desired.admitted = false;
     let mut table = new_table(config, initial.epoch);
     table.restore(desired, &saved.node.configured_slots);
     restore_generations(&mut table, &saved, &[]);
     restore_generations(&mut initial.table, &saved, &[]);
-    // If all instances were stopped, start all of them, because an operator who starts the supervisor wants the node to run.
+    // If all instances were stopped, start all of them, because an operator who starts the supervisor wants the node to
+    // run.
     if !table.wants_nothing() {
         initial.table = table;
     }
@@ -170,13 +190,20 @@ fn restart_from_registry(
     Ok(initial)
 }
 
-/// Restores the start counters (generation numbers) of instances without a live process, so that no number is used twice. This includes
-/// removed slots, which may be added again later.
+/// Restores the start counters (generation numbers) of instances without a live process, so that no number is used
+/// twice. This includes removed slots, which may be added again later.
 fn restore_generations(table: &mut ProcessTable, saved: &RegistryState, alive: &[WatchedProcess]) {
     let recorded = saved.instances.iter().map(|(name, (instance, _))| (*name, instance.generation));
     let intended = saved.intents.iter().filter_map(|i| Some((i.name.parse().ok()?, i.generation)));
-    let removed = saved.node.desired.removed_generations.iter().filter_map(|(name, generation)| Some((name.parse().ok()?, *generation)));
-    for (name, generation) in recorded.chain(intended).chain(removed).filter(|(name, _)| alive.iter().all(|f| f.marker.name != *name)) {
+    let removed = saved
+        .node
+        .desired
+        .removed_generations
+        .iter()
+        .filter_map(|(name, generation)| Some((name.parse().ok()?, *generation)));
+    for (name, generation) in
+        recorded.chain(intended).chain(removed).filter(|(name, _)| alive.iter().all(|f| f.marker.name != *name))
+    {
         table.reserve_generation(name, generation);
     }
 }

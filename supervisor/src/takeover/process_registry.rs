@@ -1,7 +1,8 @@
 //! Process registry: the state that the next supervisor needs to adopt the processes. Each line has a checksum.
 //!
-//! The file is in the runtime folder (tmpfs) and is invalid after a reboot. Reading ends at a damaged line, and a file of another version
-//! is ignored. Processes that are missing from the registry are found by the marker in their environment.
+//! The file is in the runtime folder (tmpfs) and is invalid after a reboot. Reading ends at a damaged line, and a file
+//! of another version is ignored. Processes that are missing from the registry are found by the marker in their
+//! environment.
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions};
@@ -16,9 +17,11 @@ use crate::hash::fnv1a;
 use crate::table::{DesiredState, Instance};
 use crate::takeover::marker::Marker;
 
-/// Version of the format. Each version reads its own format and the previous one. If a file cannot be read, processes are adopted by their marker.
+/// Version of the format. Each version reads its own format and the previous one. If a file cannot be read, processes
+/// are adopted by their marker.
 const FORMAT_VERSION: u32 = 3;
-/// Oldest version that is read. It does not say which configuration a process has read, or whether the process ends with its supervisor.
+/// Oldest version that is read. It does not say which configuration a process has read, or whether the process ends
+/// with its supervisor.
 const FORMAT_VERSION_MIN: u32 = 2;
 
 /// A public listener. With this record, the next supervisor finds the same socket among the descriptors of the daemons.
@@ -99,8 +102,11 @@ impl RegistryState {
                 RegistryLine::Node(record) => node = Some(*record),
                 RegistryLine::Intent(intent) => state.intents.push(intent),
                 RegistryLine::Instance { instance, start_time } => {
-                    let spawned = |i: &Intent| i.name == instance.name.to_string() && i.generation <= instance.generation;
-                    if instance.process.is_some() || !matches!(instance.inactive_state, crate::table::InactiveState::Spawning) {
+                    let spawned =
+                        |i: &Intent| i.name == instance.name.to_string() && i.generation <= instance.generation;
+                    if instance.process.is_some()
+                        || !matches!(instance.inactive_state, crate::table::InactiveState::Spawning)
+                    {
                         state.intents.retain(|i| !spawned(i));
                     }
                     state.instances.insert(instance.name, (*instance, start_time));
@@ -165,11 +171,18 @@ impl ProcessRegistry {
     ///
     /// # Errors
     /// The runtime folder cannot be written. The next call tries again.
-    pub fn save<'a>(&mut self, node: NodeRecord, instances: impl Iterator<Item = (&'a Instance, u64)>) -> io::Result<()> {
+    pub fn save<'a>(
+        &mut self,
+        node: NodeRecord,
+        instances: impl Iterator<Item = (&'a Instance, u64)>,
+    ) -> io::Result<()> {
         // The results of all forks are known by now, so no intents are left.
         let intents = Vec::new();
-        let current =
-            RegistryState { node, instances: instances.map(|(i, start_time)| (i.name, (i.clone(), start_time))).collect(), intents };
+        let current = RegistryState {
+            node,
+            instances: instances.map(|(i, start_time)| (i.name, (i.clone(), start_time))).collect(),
+            intents,
+        };
         if self.is_written && current == self.state {
             return Ok(());
         }
@@ -190,10 +203,13 @@ impl ProcessRegistry {
 
     /// The whole registry as text, for a new binary that receives it through a descriptor.
     pub fn text(&self) -> io::Result<String> {
-        let head =
-            [RegistryLine::Head { version: FORMAT_VERSION, boot_id: boot_id() }, RegistryLine::Node(Box::new(self.state.node.clone()))];
+        let head = [
+            RegistryLine::Head { version: FORMAT_VERSION, boot_id: boot_id() },
+            RegistryLine::Node(Box::new(self.state.node.clone())),
+        ];
         let instances = self.state.instances.values().cloned();
-        let instances = instances.map(|(instance, start_time)| RegistryLine::Instance { instance: Box::new(instance), start_time });
+        let instances =
+            instances.map(|(instance, start_time)| RegistryLine::Instance { instance: Box::new(instance), start_time });
         let intents = self.state.intents.iter().cloned().map(RegistryLine::Intent);
         encode(&head.into_iter().chain(instances).chain(intents).collect::<Vec<_>>())
     }
@@ -258,7 +274,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let read = || ProcessRegistry::read(&path).unwrap();
-        ProcessRegistry::new(path.clone(), RegistryState::default()).save(node(), [(&instance("api@0", 4, 10), 7)].into_iter()).unwrap();
+        ProcessRegistry::new(path.clone(), RegistryState::default())
+            .save(node(), [(&instance("api@0", 4, 10), 7)].into_iter())
+            .unwrap();
         let before = read();
         let names = ["cluster@0", "gateway@0"];
         for name in names {
@@ -299,11 +317,17 @@ mod tests {
     #[test]
     fn reads_current_and_previous_format() {
         const BOOT: &str = "fd6f98dc-8dff-4dd7-a07c-dda74216483e";
-        for (version, text) in [(2, include_str!("../../testdata/ledger/v2")), (3, include_str!("../../testdata/ledger/v3"))] {
+        for (version, text) in
+            [(2, include_str!("../../testdata/ledger/v2")), (3, include_str!("../../testdata/ledger/v3"))]
+        {
             let state = RegistryState::parse(text, BOOT).unwrap_or_else(|| panic!("version {version}"));
-            let processes: Vec<&LiveProcess> = state.instances.values().filter_map(|(i, _)| i.process.as_ref()).collect();
+            let processes: Vec<&LiveProcess> =
+                state.instances.values().filter_map(|(i, _)| i.process.as_ref()).collect();
             assert_eq!((processes.len(), state.node.desired.admitted), (7, true), "version {version}");
-            assert!(processes.iter().all(|r| r.config_fingerprint.is_some() == (version > 2) && !r.dies_with_parent), "version {version}");
+            assert!(
+                processes.iter().all(|r| r.config_fingerprint.is_some() == (version > 2) && !r.dies_with_parent),
+                "version {version}"
+            );
             let (push, start_time) = &state.instances[&"worker.push@0".parse().unwrap()];
             assert!((push.generation, push.restarts) == (2, 1) && *start_time > 0, "version {version}");
         }

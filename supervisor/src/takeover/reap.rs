@@ -1,7 +1,7 @@
 //! `wksupervisor reap`, which systemd runs after the supervisor has ended (`ExecStopPost=`).
 //!
-//! Daemons outlive a supervisor that crashed (`KillMode=process`), because the next one adopts them. If there will be no next one, they are
-//! ended here, so that nothing is left after `systemctl stop`.
+//! Daemons outlive a supervisor that crashed (`KillMode=process`), because the next one adopts them. If there will be
+//! no next one, they are ended here, so that nothing is left after `systemctl stop`.
 
 use std::io;
 
@@ -32,10 +32,13 @@ pub fn verdict(result: &str, status: &str) -> Verdict {
     match result {
         // After all of these, Restart=on-failure starts the supervisor again.
         "signal" | "core-dump" | "watchdog" | "oom-kill" => Verdict::LeaveRunning,
-        // After errors such as an invalid configuration, it is not started again (RestartPreventExitStatus=), so the daemons would stay
-        // without a supervisor.
-        "exit-code" if [Exit::Usage, Exit::Denied, Exit::BadConfig].map(Exit::code).contains(&code) => Verdict::Terminate,
-        // With exit code 75, the daemons belong to the supervisor that holds the lock. After other codes the supervisor is started again.
+        // After errors such as an invalid configuration, it is not started again (RestartPreventExitStatus=), so the
+        // daemons would stay without a supervisor.
+        "exit-code" if [Exit::Usage, Exit::Denied, Exit::BadConfig].map(Exit::code).contains(&code) => {
+            Verdict::Terminate
+        }
+        // With exit code 75, the daemons belong to the supervisor that holds the lock. After other codes the supervisor
+        // is started again.
         "exit-code" => Verdict::LeaveRunning,
         // After `success`, `timeout` and all other results, the unit stays down.
         _ => Verdict::Terminate,
@@ -49,10 +52,12 @@ pub struct ReapResult {
     pub cgroup_error: Option<io::Error>,
 }
 
-/// Prepares the control group for the next supervisor. Then ends leftover daemons if the variables of systemd demand it.
+/// Prepares the control group for the next supervisor. Then ends leftover daemons if the variables of systemd demand
+/// it.
 ///
 /// # Errors
-/// The configuration does not name a node, or its folders cannot be used. It is not an error if another supervisor holds the node.
+/// The configuration does not name a node, or its folders cannot be used. It is not an error if another supervisor
+/// holds the node.
 pub fn run(source: &ConfigSource, env: &Env) -> Result<ReapResult, ServiceError> {
     // Do this first and in any case. Otherwise systemd before 254 could not start the next supervisor.
     let cgroup_error = cgroup::disable_controllers().err();
@@ -75,12 +80,16 @@ fn terminate_leftovers(source: &ConfigSource, env: &Env) -> Result<Vec<String>, 
         &WaitPolicy { hard_timeouts: config.spec.hard_stop_timeouts(), on_progress: &|| notify::extend_timeout(env) },
     );
     for (name, leaf) in Cgroups::existing_leaves(&config.cgroup) {
-        if leaf.kill_and_remove().map_err(|source| ServiceError::Io { context: format!("empty the control group of {name}"), source })? {
+        if leaf
+            .kill_and_remove()
+            .map_err(|source| ServiceError::Io { context: format!("empty the control group of {name}"), source })?
+        {
             terminated.push(format!("the control group of {name}"));
         }
     }
     node_dirs.remove_stale_sockets(&[])?;
-    last_config::remove(node_dirs.dir()).map_err(|source| ServiceError::Io { context: "remove the kept configuration".into(), source })?;
+    last_config::remove(node_dirs.dir())
+        .map_err(|source| ServiceError::Io { context: "remove the kept configuration".into(), source })?;
     Ok(terminated)
 }
 
@@ -93,7 +102,8 @@ mod tests {
         for (result, status) in [("success", "0"), ("timeout", "KILL"), ("exit-code", "78"), ("start-limit-hit", "")] {
             assert_eq!(verdict(result, status), Verdict::Terminate, "{result} {status}");
         }
-        for (result, status) in [("signal", "KILL"), ("watchdog", "ABRT"), ("core-dump", "SEGV"), ("exit-code", "75"), ("exit-code", "70")]
+        for (result, status) in
+            [("signal", "KILL"), ("watchdog", "ABRT"), ("core-dump", "SEGV"), ("exit-code", "75"), ("exit-code", "70")]
         {
             assert_eq!(verdict(result, status), Verdict::LeaveRunning, "{result} {status}");
         }

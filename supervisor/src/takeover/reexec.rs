@@ -1,9 +1,9 @@
-//! Re-executes the supervisor inside this process: the pid and the children stay, and no client is refused (`docs/faults.md`, row
-//! 52).
+//! Re-executes the supervisor inside this process: the pid and the children stay, and no client is refused
+//! (`docs/faults.md`, row 52).
 //!
-//! The new binary takes over the node as after a crash ([`super::predecessor`]), and keeps locks, sockets and listeners open. Their
-//! descriptor numbers are passed in a memfd. Before that, a trial run of the new binary reads the same state, so that a binary that cannot
-//! use this state never replaces the running one.
+//! The new binary takes over the node as after a crash ([`super::predecessor`]), and keeps locks, sockets and listeners
+//! open. Their descriptor numbers are passed in a memfd. Before that, a trial run of the new binary reads the same
+//! state, so that a binary that cannot use this state never replaces the running one.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -68,19 +68,25 @@ impl Invocation {
         command
     }
 
-    /// Executes the binary that is now at this path. `state`: descriptor number of the memfd. Returns only if it fails, and then everything
-    /// is as before.
+    /// Executes the binary that is now at this path. `state`: descriptor number of the memfd. Returns only if it fails,
+    /// and then everything is as before.
     pub fn exec(&self, state: i32) -> io::Error {
         let execute = || -> io::Result<Infallible> {
             let join_c_string = |parts: &[&OsStr]| CString::new(parts.join("=".as_ref()).into_vec());
             let binary = join_c_string(&[self.binary.as_ref()])?;
             let args = self.args.iter().map(|arg| join_c_string(&[arg])).collect::<Result<Vec<_>, _>>()?;
             let state = (HANDOVER_FD_VAR.into(), state.to_string().into());
-            let vars =
-                self.vars.iter().chain([&state]).map(|(name, value)| join_c_string(&[name, value])).collect::<Result<Vec<_>, _>>()?;
-            // Block signals until the new program has installed its handlers. An exec keeps the mask, but not the handlers.
+            let vars = self
+                .vars
+                .iter()
+                .chain([&state])
+                .map(|(name, value)| join_c_string(&[name, value]))
+                .collect::<Result<Vec<_>, _>>()?;
+            // Block signals until the new program has installed its handlers. An exec keeps the mask, but not the
+            // handlers.
             SigSet::all().thread_block()?;
-            // `Command::exec` would reset SIGPIPE, so that it ends the process, and would not undo this after a failure.
+            // `Command::exec` would reset SIGPIPE, so that it ends the process, and would not undo this after a
+            // failure.
             Ok(nix::unistd::execve(&binary, &args, &vars)?)
         };
         let Err(error) = execute();
@@ -110,7 +116,8 @@ pub struct Handover {
     /// Text of the registry ([`super::process_registry`]).
     #[serde(rename = "record")]
     pub registry: String,
-    /// Present values of keys that only change at a new start of the supervisor. A reexec does not count as a new start.
+    /// Present values of keys that only change at a new start of the supervisor. A reexec does not count as a new
+    /// start.
     #[serde(default)]
     #[serde(rename = "own")]
     pub pinned_values: BTreeMap<String, String>,
@@ -148,9 +155,13 @@ impl Handover {
         file.take(STATE_BYTES_MAX).read_to_string(&mut text)?;
         let handover: Self = serde_json::from_str(&text)?;
         if handover.version != HANDOVER_VERSION {
-            return Err(io::Error::other(format!("state of version {}, this binary reads {HANDOVER_VERSION}", handover.version)));
+            return Err(io::Error::other(format!(
+                "state of version {}, this binary reads {HANDOVER_VERSION}",
+                handover.version
+            )));
         }
-        RegistryState::parse(&handover.registry, &boot_id()).ok_or_else(|| io::Error::other("the record cannot be read"))?;
+        RegistryState::parse(&handover.registry, &boot_id())
+            .ok_or_else(|| io::Error::other("the record cannot be read"))?;
         Ok(handover)
     }
 
@@ -167,10 +178,14 @@ impl Handover {
     }
 }
 
-/// Blocks SIGHUP, SIGUSR1 and SIGUSR2 until their handlers are installed, because by default they end the process. Signals that are meant
-/// to end the supervisor are not blocked.
+/// Blocks SIGHUP, SIGUSR1 and SIGUSR2 until their handlers are installed, because by default they end the process.
+/// Signals that are meant to end the supervisor are not blocked.
 pub fn block_signals() -> io::Result<()> {
-    [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2].into_iter().collect::<SigSet>().thread_block().map_err(Into::into)
+    [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2]
+        .into_iter()
+        .collect::<SigSet>()
+        .thread_block()
+        .map_err(Into::into)
 }
 
 /// Unblocks all signals. Must be called when the handlers are installed.
@@ -189,8 +204,8 @@ pub struct InheritedResources {
 }
 
 impl InheritedResources {
-    /// Loads the configuration. The trial has checked the file, but it may have changed since then. If it is refused now, the old
-    /// configuration is used, because the daemons need a supervisor.
+    /// Loads the configuration. The trial has checked the file, but it may have changed since then. If it is refused
+    /// now, the old configuration is used, because the daemons need a supervisor.
     ///
     /// # Errors
     /// Neither the new nor the old configuration can be used.
@@ -205,8 +220,8 @@ impl InheritedResources {
     }
 }
 
-/// Takes over the resources of the old binary in this process. Its listeners are added to `passed_fds`. `None`: there was no old binary. Must
-/// be called once, before anything else opens a descriptor.
+/// Takes over the resources of the old binary in this process. Its listeners are added to `passed_fds`. `None`: there
+/// was no old binary. Must be called once, before anything else opens a descriptor.
 ///
 /// # Errors
 /// The state cannot be read. The next supervisor adopts the processes.
@@ -221,7 +236,8 @@ pub fn take_inherited(env: &Env, passed_fds: &mut PassedFds) -> io::Result<Optio
     drop(pidfds.collect::<io::Result<Vec<OwnedFd>>>()?);
     let [first, second] = handover.locks;
     let locks = [sys::take_inherited_fd(first)?.into(), sys::take_inherited_fd(second)?.into()];
-    let sockets = [sys::take_inherited_fd(handover.control)?.into(), sys::take_inherited_fd(handover.node_table)?.into()];
+    let sockets =
+        [sys::take_inherited_fd(handover.control)?.into(), sys::take_inherited_fd(handover.node_table)?.into()];
     Ok(Some(InheritedResources { handover, locks, sockets }))
 }
 
@@ -239,7 +255,8 @@ mod tests {
 
     #[test]
     fn failed_exec_leaves_process_unchanged() {
-        let invocation = Invocation { binary: "/nowhere/at/all".into(), args: vec!["wksupervisor".into()], vars: Vec::new() };
+        let invocation =
+            Invocation { binary: "/nowhere/at/all".into(), args: vec!["wksupervisor".into()], vars: Vec::new() };
         assert_eq!(invocation.exec(0).kind(), io::ErrorKind::NotFound);
         // Writing to a closed pipe does not end this process.
         let (reader, mut writer) = io::pipe().unwrap();

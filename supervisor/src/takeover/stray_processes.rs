@@ -21,15 +21,16 @@ pub struct WaitPolicy<'a> {
     pub on_progress: &'a dyn Fn(),
 }
 
-/// Ends the workers first and the store last. Processes that are not daemons (a plugin, a helper) are killed at once. Returns the names of
-/// the ended ones as text.
+/// Ends the workers first and the store last. Processes that are not daemons (a plugin, a helper) are killed at once.
+/// Returns the names of the ended ones as text.
 pub(crate) fn terminate_all(strays: Vec<(MarkedProcess, Process)>, wait_policy: &WaitPolicy<'_>) -> Vec<String> {
     let text = strays.iter().map(|(s, _)| format!("{} (pid {})", s.marker.name, s.pid)).collect();
     let (daemons, others): (Vec<_>, Vec<_>) = strays.into_iter().partition(|(s, _)| s.is_session_leader);
     for (stray, process) in &others {
         send_signal(stray, process, Signal::KILL);
     }
-    let (clusters, rest): (Vec<_>, Vec<_>) = daemons.into_iter().partition(|(s, _)| s.marker.name.daemon == Daemon::Cluster);
+    let (clusters, rest): (Vec<_>, Vec<_>) =
+        daemons.into_iter().partition(|(s, _)| s.marker.name.daemon == Daemon::Cluster);
     terminate_within(&rest, LEFTOVER_DEADLINE, wait_policy);
     terminate_within(&clusters, LEFTOVER_DEADLINE_CLUSTER, wait_policy);
     text
@@ -127,7 +128,8 @@ mod tests {
     #[test]
     fn row_23_active_leftover_outlives_its_deadline() {
         let (grace, hard_timeout) = (Duration::from_secs(2), Some(Duration::from_secs(60)));
-        // This process reads data. That counts as progress even on a busy machine, where a loop gets too little CPU time.
+        // This process reads data. That counts as progress even on a busy machine, where a loop gets too little CPU
+        // time.
         let mut reader = TermIgnoringShell::new("trap 'exit 0' USR1; while :; do head -c 4M /dev/zero; done");
         let (started_at, pid) = (Instant::now(), reader.0.id());
         let finish = || {

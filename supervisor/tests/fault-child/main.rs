@@ -1,5 +1,6 @@
-//! A daemon that misbehaves on request, for tests. It implements all services of a daemon (health, lifecycle, admin). It reads its faults from
-//! `$WK_FAULTS/<instance>`, as words separated by blanks, and writes the requests that it receives to `$WK_FAULTS/events`, one per line.
+//! A daemon that misbehaves on request, for tests. It implements all services of a daemon (health, lifecycle, admin).
+//! It reads its faults from `$WK_FAULTS/<instance>`, as words separated by blanks, and writes the requests that it
+//! receives to `$WK_FAULTS/events`, one per line.
 //!
 //! | word | effect |
 //! |---|---|
@@ -89,8 +90,8 @@ impl FaultDaemon {
         }
     }
 
-    /// Takes a lock that is held while this process lives. If another process of the instance holds it, records that two are running at the
-    /// same time.
+    /// Takes a lock that is held while this process lives. If another process of the instance holds it, records that
+    /// two are running at the same time.
     fn lock_instance(&self) -> anyhow::Result<fs::File> {
         let file = fs::File::create(self.faults_dir.join(format!("{}.alone", self.instance)))?;
         if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
@@ -110,7 +111,10 @@ impl FaultDaemon {
         activated.wait_for(|a| *a).await.expect("the sender is our own");
         if let Some(reason) = self.fault_value("waits") {
             self.wait_reason.send_replace(reason.replace('_', " "));
-            while read_faults(&self.faults_dir, &self.instance, &self.generation).iter().any(|entry| entry.starts_with("waits=")) {
+            while read_faults(&self.faults_dir, &self.instance, &self.generation)
+                .iter()
+                .any(|entry| entry.starts_with("waits="))
+            {
                 // Poll, because nothing signals a change of the file.
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
@@ -142,7 +146,8 @@ impl FaultDaemon {
     }
 
     fn spawn_grandchildren(&self) -> anyhow::Result<()> {
-        let start = |program: &str, args: &[&str]| anyhow::Ok(std::process::Command::new(program).args(args).spawn()?.id());
+        let start =
+            |program: &str, args: &[&str]| anyhow::Ok(std::process::Command::new(program).args(args).spawn()?.id());
         if self.has_fault("grandchild") {
             self.record_event(&format!("grandchild {}", start("sleep", &["1000"])?));
         }
@@ -238,7 +243,8 @@ impl Lifecycle for FaultDaemon {
     async fn activate(&self, _: Request<pb::ActivateRequest>) -> Result<Response<pb::ActivateReply>, Status> {
         self.record_event("activate");
         self.activated.send_replace(true);
-        let fallback = |reason: &str| pb::ActivateReply { means: "less".into(), means_why: reason.into(), ..Default::default() };
+        let fallback =
+            |reason: &str| pb::ActivateReply { means: "less".into(), means_why: reason.into(), ..Default::default() };
         let reply = self.fault_value("second-best").map(fallback).unwrap_or_default();
         Ok(Response::new(pb::ActivateReply { hands_over: self.fault_value("reexec").is_some(), ..reply }))
     }
@@ -261,7 +267,11 @@ impl Lifecycle for FaultDaemon {
 
     async fn waits(&self, request: Request<pb::WaitsRequest>) -> Result<Response<pb::WaitsReply>, Status> {
         let mut wait_reason = self.wait_reason.subscribe();
-        let reason = wait_reason.wait_for(|reason| *reason != request.get_ref().known).await.expect("the sender is our own").clone();
+        let reason = wait_reason
+            .wait_for(|reason| *reason != request.get_ref().known)
+            .await
+            .expect("the sender is our own")
+            .clone();
         Ok(Response::new(pb::WaitsReply { why: reason }))
     }
 
@@ -276,7 +286,10 @@ impl Admin for FaultDaemon {
     async fn metrics(&self, _: Request<pb::MetricsRequest>) -> Result<Response<pb::MetricsReply>, Status> {
         let mut text = "# HELP fault_up Text.\n# TYPE fault_up gauge\nfault_up 1\n".to_owned();
         if let Some(clients) = self.fault_value("clients") {
-            text += &format!("app_conn_count_total {clients}\nwk_gateway_send_packets_total {}\n", wk_rpc::clock::monotonic_us());
+            text += &format!(
+                "app_conn_count_total {clients}\nwk_gateway_send_packets_total {}\n",
+                wk_rpc::clock::monotonic_us()
+            );
         }
         Ok(Response::new(pb::MetricsReply { text }))
     }
@@ -294,7 +307,10 @@ impl Admin for FaultDaemon {
         Ok(Response::new(pb::TraceReply::default()))
     }
 
-    async fn set_log_filter(&self, _: Request<pb::SetLogFilterRequest>) -> Result<Response<pb::SetLogFilterReply>, Status> {
+    async fn set_log_filter(
+        &self,
+        _: Request<pb::SetLogFilterRequest>,
+    ) -> Result<Response<pb::SetLogFilterReply>, Status> {
         Ok(Response::new(pb::SetLogFilterReply {}))
     }
 }
@@ -348,8 +364,9 @@ fn main() -> anyhow::Result<()> {
         daemon.set_ready(false).await;
         daemon.health.set_service_status("wk.live", ServingStatus::Serving).await;
         let identity = if daemon.has_fault("wrong-nonce") { "somebody/1/else".to_owned() } else { identity };
-        let routes =
-            Routes::new(health_service).add_service(LifecycleServer::new(daemon.clone())).add_service(AdminServer::new(daemon.clone()));
+        let routes = Routes::new(health_service)
+            .add_service(LifecycleServer::new(daemon.clone()))
+            .add_service(AdminServer::new(daemon.clone()));
         let listener = fds.take("health").ok_or_else(|| anyhow::anyhow!("no health listener"))?;
         daemon.exit_on_usr1()?;
         let options = wk_rpc::ServeOptions { identity: Some(identity), raw_handlers: Vec::new() };

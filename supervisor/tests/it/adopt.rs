@@ -14,8 +14,8 @@ use wk_proto::supervisor::v1::Snapshot;
 
 use crate::harness::{NodeBuilder, TestNode};
 
-/// Time limit for a new supervisor to start, confirm all daemons and accept commands. The machine may be busy, so only the fastest round
-/// must meet the limit, and the measured start time of the whole node is added to the limit.
+/// Time limit for a new supervisor to start, confirm all daemons and accept commands. The machine may be busy, so only
+/// the fastest round must meet the limit, and the measured start time of the whole node is added to the limit.
 const TAKEOVER_TIME_MAX: Duration = Duration::from_secs(1);
 
 fn pids(status: &Snapshot) -> BTreeMap<String, (u32, u64)> {
@@ -24,7 +24,8 @@ fn pids(status: &Snapshot) -> BTreeMap<String, (u32, u64)> {
 
 async fn node_table(node: &TestNode) -> Table {
     let channel = wk_rpc::dial(node.runtime().join("node.sock")).await.unwrap();
-    let mut tables = NodeTableClient::new(channel).watch(WatchRequest { instance: "test".into() }).await.unwrap().into_inner();
+    let mut tables =
+        NodeTableClient::new(channel).watch(WatchRequest { instance: "test".into() }).await.unwrap().into_inner();
     tables.message().await.unwrap().unwrap()
 }
 
@@ -34,12 +35,17 @@ fn send_signal(pid: u32, signal: Signal) {
 
 /// Checks that each process still runs with its old pid, and that there are no others.
 async fn assert_adopted(node: &TestNode, before: &Snapshot) -> Snapshot {
-    let status = node.wait_for_status("ready again", |s| s.overall == "ready" && s.supervisor_pid != before.supervisor_pid).await;
+    let status = node
+        .wait_for_status("ready again", |s| s.overall == "ready" && s.supervisor_pid != before.supervisor_pid)
+        .await;
     assert_eq!(pids(&status), pids(before), "{}", node.output());
     assert!(status.instances.iter().all(|i| i.adopted), "{status:?}");
     let expected: Vec<u32> = status.instances.iter().map(|i| i.pid).collect();
     let running: Vec<u32> = node.processes().into_keys().collect();
-    assert!(running.iter().all(|pid| expected.contains(pid)) && running.len() == expected.len(), "{running:?} but wanted {expected:?}");
+    assert!(
+        running.iter().all(|pid| expected.contains(pid)) && running.len() == expected.len(),
+        "{running:?} but wanted {expected:?}"
+    );
     status
 }
 
@@ -97,7 +103,8 @@ async fn desired_state_and_restart_counts_survive_takeover() {
     node.wkctl_ok(&["stop", "plugin-host"]).await;
     let before = node.status().await;
     node.kill_and_respawn_supervisor().await;
-    let status = node.wait_for_status("back", |s| s.supervisor_pid != before.supervisor_pid && s.overall == "ready").await;
+    let status =
+        node.wait_for_status("back", |s| s.supervisor_pid != before.supervisor_pid && s.overall == "ready").await;
     assert_eq!(pids(&status), pids(&before));
     assert_eq!((status.epoch, status.admitted, status.timing.is_some()), (before.epoch, true, true));
     let instance_named = |name: &str| status.instances.iter().find(|i| i.name == name).unwrap();
@@ -114,7 +121,10 @@ async fn fallback_mechanism_is_shown_after_takeover() {
     for round in 0..2 {
         node.wait_for_status("ready", |s| s.overall == "ready").await;
         let gateway = node.wait_for_instance("gateway@0", "says it", |i| !i.means.is_empty()).await;
-        assert_eq!((gateway.means.as_str(), gateway.means_why.as_str(), gateway.adopted), ("less", "forbidden", round > 0));
+        assert_eq!(
+            (gateway.means.as_str(), gateway.means_why.as_str(), gateway.adopted),
+            ("less", "forbidden", round > 0)
+        );
         let table = node.wkctl_ok(&["status"]).await;
         assert!(table.contains("works by less: forbidden"), "{table}");
         assert_eq!(node.instance("api@0").await.means, "", "it has no choice");
@@ -143,7 +153,8 @@ async fn row_46_adopts_all_despite_corrupt_state_file() {
     assert_adopted(&node, &before).await;
 }
 
-/// The supervisor was killed after the fork and before the process was recorded. The process is missing from the process registry.
+/// The supervisor was killed after the fork and before the process was recorded. The process is missing from the
+/// process registry.
 #[tokio::test]
 async fn row_42_adopts_unrecorded_process() {
     let mut node = TestNode::start().await;
@@ -218,7 +229,8 @@ async fn takeover_kills_grandchildren_of_dead_daemon() {
         })
         .await;
     node.kill_and_respawn_supervisor().await;
-    let push_worker = node.wait_for_instance("worker.push@0", "adopted", |i| i.adopted && i.state() == State::Ready).await;
+    let push_worker =
+        node.wait_for_instance("worker.push@0", "adopted", |i| i.adopted && i.state() == State::Ready).await;
     assert!(node.processes().contains_key(&grandchild), "its daemon lives");
     node.kill_supervisor().await;
     send_signal(push_worker.pid, Signal::SIGKILL);
@@ -228,7 +240,8 @@ async fn takeover_kills_grandchildren_of_dead_daemon() {
     node.wait_for_pid_exit(grandchild).await;
 }
 
-/// Generation numbers of a slot always increase, even if the slot was removed or the supervisor was replaced in between.
+/// Generation numbers of a slot always increase, even if the slot was removed or the supervisor was replaced in
+/// between.
 #[tokio::test]
 async fn generation_increases_when_slot_is_recreated() {
     let mut node = NodeBuilder::new("").spawn();
@@ -271,7 +284,9 @@ async fn public_listeners_outlive_the_supervisor() {
     node.kill_supervisor().await;
     conns.push(connect());
     node.spawn_supervisor();
-    let status = node.wait_for_status("ready again", |s| s.overall == "ready" && s.supervisor_pid != before.supervisor_pid).await;
+    let status = node
+        .wait_for_status("ready again", |s| s.overall == "ready" && s.supervisor_pid != before.supervisor_pid)
+        .await;
     conns.push(connect());
     assert_eq!(status.addresses, before.addresses);
     let gateway = node.instance("gateway@0").await;

@@ -1,6 +1,8 @@
-//! Kills processes, sends commands and re-executes the supervisor at random. Then checks the rules of `docs/supervisor.md` §1.
+//! Kills processes, sends commands and re-executes the supervisor at random. Then checks the rules of
+//! `docs/supervisor.md` §1.
 //!
-//! Each daemon locks a file of its instance while it lives. It records an event if another process already has the lock.
+//! Each daemon locks a file of its instance while it lives. It records an event if another process already has the
+//! lock.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -66,7 +68,10 @@ async fn run_random_command(node: &TestNode, rng: &mut SplitMix64) {
 /// True while the instance will enter another state without a command.
 fn is_transitioning(instance: &InstanceStatus) -> bool {
     let state = instance.state();
-    matches!(state, State::Spawning | State::Starting | State::Suspect | State::Backoff | State::Draining | State::Stopping)
+    matches!(
+        state,
+        State::Spawning | State::Starting | State::Suspect | State::Backoff | State::Draining | State::Stopping
+    )
 }
 
 async fn run_random_step(node: &mut TestNode, rng: &mut SplitMix64) {
@@ -74,7 +79,8 @@ async fn run_random_step(node: &mut TestNode, rng: &mut SplitMix64) {
     let status = node.wait_for_status("an answer", |_| true).await;
     match rng.next() % 14 {
         0..=3 => {
-            let pids: Vec<i32> = status.instances.iter().filter_map(|i| i32::try_from(i.pid).ok()).filter(|pid| *pid > 0).collect();
+            let pids: Vec<i32> =
+                status.instances.iter().filter_map(|i| i32::try_from(i.pid).ok()).filter(|pid| *pid > 0).collect();
             if !pids.is_empty() {
                 // The process may have ended already.
                 kill(Pid::from_raw(rng.choose(&pids)), Signal::SIGKILL).unwrap_or_default();
@@ -83,10 +89,15 @@ async fn run_random_step(node: &mut TestNode, rng: &mut SplitMix64) {
         4 => node.kill_and_respawn_supervisor().await,
         5 => node.signal_supervisor(Signal::SIGUSR2),
         6 => node.signal_supervisor(Signal::SIGHUP),
-        // Sometimes wait until no instance is changing its state, so that the next step does not always hit it during a change.
-        7 | 8 => {
-            drop(tokio::time::timeout(STABLE_TIMEOUT, node.wait_for_status("at rest", |s| !s.instances.iter().any(is_transitioning))).await)
-        }
+        // Sometimes wait until no instance is changing its state, so that the next step does not always hit it during a
+        // change.
+        7 | 8 => drop(
+            tokio::time::timeout(
+                STABLE_TIMEOUT,
+                node.wait_for_status("at rest", |s| !s.instances.iter().any(is_transitioning)),
+            )
+            .await,
+        ),
         _ => run_random_command(node, rng).await,
     }
 }
@@ -97,8 +108,11 @@ async fn random_faults_leave_one_process_per_instance() {
     let env_number = |name: &str, default: u64| env.get(name).map_or(default, |n| n.parse().unwrap());
     let (seed, steps) = (env_number("WK_STORM_SEED", 1), env_number("WK_STORM_STEPS", 30));
     let mut rng = SplitMix64(seed);
-    let daemons: String =
-        ["cluster", "gateway", "api", "plugin-host"].into_iter().chain(POOLS).map(|d| format!("    {d}: {SHORT_BACKOFF}\n")).collect();
+    let daemons: String = ["cluster", "gateway", "api", "plugin-host"]
+        .into_iter()
+        .chain(POOLS)
+        .map(|d| format!("    {d}: {SHORT_BACKOFF}\n"))
+        .collect();
     let mut node = NodeBuilder::new(&format!("supervisor:\n  startTimeout: 10s\n  daemons:\n{daemons}")).spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     for _ in 0..steps {
@@ -111,16 +125,26 @@ async fn random_faults_leave_one_process_per_instance() {
             while !node.wkctl(&["scale", &format!("{pool}=1")]).await.status.success() {}
         }
     };
-    assert!(tokio::time::timeout(Duration::from_secs(120), recover).await.is_ok(), "seed {seed}: not healed\n{}", node.output());
+    assert!(
+        tokio::time::timeout(Duration::from_secs(120), recover).await.is_ok(),
+        "seed {seed}: not healed\n{}",
+        node.output()
+    );
     let status = node.wait_for_status("ready", |s| s.overall == "ready" && s.instances.len() == 7).await;
-    assert!(status.admitted && status.instances.iter().all(|instance| instance.state() == State::Ready), "seed {seed}: {status:?}");
+    assert!(
+        status.admitted && status.instances.iter().all(|instance| instance.state() == State::Ready),
+        "seed {seed}: {status:?}"
+    );
     let expected: BTreeSet<u32> = status.instances.iter().map(|instance| instance.pid).collect();
     assert_eq!(node.processes().into_keys().collect::<BTreeSet<u32>>(), expected, "seed {seed}: {}", node.output());
     let events = node.events();
     let overlaps: Vec<_> = events.iter().filter(|(_, _, event)| event == "not alone").collect();
     assert!(overlaps.is_empty(), "seed {seed}: two at a time: {overlaps:?}\n{}", node.output());
-    let spawns: Vec<_> =
-        events.iter().filter(|(_, _, event)| event.starts_with("spawn")).map(|(instance, generation, _)| (instance, generation)).collect();
+    let spawns: Vec<_> = events
+        .iter()
+        .filter(|(_, _, event)| event.starts_with("spawn"))
+        .map(|(instance, generation, _)| (instance, generation))
+        .collect();
     assert_eq!(
         spawns.iter().collect::<BTreeSet<_>>().len(),
         spawns.len(),

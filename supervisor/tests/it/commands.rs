@@ -1,4 +1,5 @@
-//! Tests of commands, signals and configuration: those of rows 54 to 80 of the fault catalogue (`docs/faults.md`) that need real processes.
+//! Tests of commands, signals and configuration: those of rows 54 to 80 of the fault catalogue (`docs/faults.md`) that
+//! need real processes.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests: a failure here is a failure of the test")]
 
@@ -50,7 +51,11 @@ async fn row_54_operation_survives_caller_disconnect() {
     let node = TestNode::start().await;
     node.set_fault("worker.user@0", "never-ready");
     let mut client = connect(&node).await;
-    let restart = |cancel_on_disconnect| pb::OpRequest { names: vec!["worker.user".into()], cancel_on_disconnect, ..Default::default() };
+    let restart = |cancel_on_disconnect| pb::OpRequest {
+        names: vec!["worker.user".into()],
+        cancel_on_disconnect,
+        ..Default::default()
+    };
     drop(client.restart(restart(false)).await.unwrap());
     let op = running_op_id(&node).await;
     node.wait_for_instance("worker.user@0", "restarted", |i| i.generation == 2 && i.state() == State::Starting).await;
@@ -66,7 +71,8 @@ async fn row_54_operation_survives_caller_disconnect() {
     let second = running_op_id(&node).await;
     drop(stream);
     drop(client);
-    let disconnect_event = wait_for_event(&node, "caller left", |e| event_text(e).contains("its caller has left")).await;
+    let disconnect_event =
+        wait_for_event(&node, "caller left", |e| event_text(e).contains("its caller has left")).await;
     assert!(event_text(&disconnect_event).contains(&format!("operation {second} ")), "{disconnect_event}");
     node.wkctl_expect_code(&["op", "cancel", "999"], 4).await;
 }
@@ -75,7 +81,8 @@ async fn row_54_operation_survives_caller_disconnect() {
 async fn row_56_status_is_served_from_a_snapshot() {
     let node = TestNode::start().await;
     let supervisor = node.status().await.supervisor_pid;
-    // The engine runs on the main thread. The duration of a call depends on the machine, so count how often the engine wakes up.
+    // The engine runs on the main thread. The duration of a call depends on the machine, so count how often the engine
+    // wakes up.
     let wakeup_count = || {
         let status = std::fs::read_to_string(format!("/proc/{supervisor}/task/{supervisor}/status")).unwrap();
         let count = status.lines().find_map(|l| l.strip_prefix("voluntary_ctxt_switches:")).unwrap();
@@ -114,7 +121,8 @@ async fn status_p99(node: &TestNode) -> Duration {
 #[tokio::test]
 async fn row_59_each_daemon_has_its_own_session() {
     let node = TestNode::start().await;
-    let supervisor_sid = getsid(Some(Pid::from_raw(i32::try_from(node.status().await.supervisor_pid).unwrap()))).unwrap();
+    let supervisor_sid =
+        getsid(Some(Pid::from_raw(i32::try_from(node.status().await.supervisor_pid).unwrap()))).unwrap();
     for instance in node.status().await.instances {
         let pid = Pid::from_raw(i32::try_from(instance.pid).unwrap());
         assert_eq!(
@@ -199,9 +207,13 @@ async fn row_67_roll_stops_at_bad_version_with_resume_hint() {
     node.wkctl_ok(&["scale", "worker.channel=3"]).await;
     node.set_fault("worker.channel@1", "exit=3 log=bad_version");
     let output = node.wkctl(&["roll", "worker.channel", "--min-ready", "50ms"]).await;
-    let (out, err) = (String::from_utf8_lossy(&output.stdout).into_owned(), String::from_utf8_lossy(&output.stderr).into_owned());
+    let (out, err) =
+        (String::from_utf8_lossy(&output.stdout).into_owned(), String::from_utf8_lossy(&output.stderr).into_owned());
     assert_eq!(output.status.code(), Some(8), "{out}{err}");
-    assert!(err.contains("worker.channel@1 failed: exit 3") && err.contains("wkctl roll worker.channel@1 worker.channel@2"), "{err}");
+    assert!(
+        err.contains("worker.channel@1 failed: exit 3") && err.contains("wkctl roll worker.channel@1 worker.channel@2"),
+        "{err}"
+    );
     assert!(out.contains("| bad version") && out.contains("proved (1 of 3)"), "{out}");
     assert_eq!(node.instance("worker.channel@2").await.generation, 1);
     node.set_fault("worker.channel@1", "");
@@ -220,7 +232,8 @@ async fn row_66_scale_during_roll_converges() {
     let scale = async {
         node.wait_for_instance("worker.channel@0", "rolled", |i| i.generation == 2).await;
         let release = async {
-            node.wait_for_status("smaller", |s| s.instances.iter().all(|i| i.name != "worker.channel@2" || !i.wanted)).await;
+            node.wait_for_status("smaller", |s| s.instances.iter().all(|i| i.name != "worker.channel@2" || !i.wanted))
+                .await;
             node.set_fault("worker.channel@1", "");
         };
         tokio::join!(node.wkctl_ok(&["scale", "worker.channel=2"]), release)
@@ -253,7 +266,8 @@ async fn row_69_peer_without_role_is_refused_and_logged() {
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let wkctl_path = node.dir().join("wkctl");
     copy_program(env!("CARGO_BIN_EXE_wkctl"), &wkctl_path);
-    // Give other users access to the folder of the test. The supervisor has already set the modes of everything below it.
+    // Give other users access to the folder of the test. The supervisor has already set the modes of everything below
+    // it.
     std::fs::set_permissions(node.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o711)).unwrap();
     let as_nobody = |gid: u32, args: &[&str]| {
         let mut command = std::process::Command::new(&wkctl_path);
@@ -267,13 +281,16 @@ async fn row_69_peer_without_role_is_refused_and_logged() {
     assert_eq!(as_nobody(65533, &["status"]).status.code(), Some(77), "without the group, even status is refused");
     let denied = wait_for_event(&node, "denied", |e| e["kind"] == "denied").await;
     assert!(
-        denied["actor"].as_str().unwrap().starts_with("uid 65534 pid ") && event_text(&denied).contains("Stop needs the role operator"),
+        denied["actor"].as_str().unwrap().starts_with("uid 65534 pid ")
+            && event_text(&denied).contains("Stop needs the role operator"),
         "{denied}"
     );
     assert_eq!(node.status().await.overall, "ready");
     // Catalogue row 51: the mode is set before any process can connect. The other sockets stay closed.
-    let mode =
-        |name: &str| std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(node.runtime().join(name)).unwrap().permissions()) & 0o777;
+    let mode = |name: &str| {
+        std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(node.runtime().join(name)).unwrap().permissions())
+            & 0o777
+    };
     assert_eq!([mode("control.sock"), mode("node.sock"), mode("h")], [0o666, 0o600, 0o700]);
 }
 
@@ -285,7 +302,12 @@ async fn row_71_invalid_config_is_refused_entirely() {
     let output = node.wkctl(&["reload"]).await;
     assert_eq!(output.status.code(), Some(78), "{output:?}");
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(err.contains("workers.channel") && err.contains("wukongim.yaml:") && err.contains("the old configuration holds"), "{err}");
+    assert!(
+        err.contains("workers.channel")
+            && err.contains("wukongim.yaml:")
+            && err.contains("the old configuration holds"),
+        "{err}"
+    );
     let after = node.status().await;
     assert_eq!((after.config_hash, after.instances.len()), (before.config_hash, 7));
     node.signal_supervisor(Signal::SIGHUP);
@@ -300,11 +322,15 @@ async fn row_74_reload_applies_live_keys_and_marks_the_rest() {
     edit_config(&node, "channel: 2", "channel: 1");
     edit_config(&node, "connIdleTime: 90s", "connIdleTime: 80s");
     let dry_run_output = node.wkctl_ok(&["reload", "--dry-run"]).await;
-    assert!(dry_run_output.contains("connIdleTime") && dry_run_output.contains("nothing was changed"), "{dry_run_output}");
+    assert!(
+        dry_run_output.contains("connIdleTime") && dry_run_output.contains("nothing was changed"),
+        "{dry_run_output}"
+    );
     let text = node.wkctl_ok(&["reload"]).await;
     assert!(text.contains("pending restart: gateway"), "{text}");
     let status = node.wait_for_status("drained", |s| s.instances.iter().all(|i| i.name != "worker.channel@1")).await;
-    let pending: Vec<&str> = status.instances.iter().filter(|i| !i.pending_restart.is_empty()).map(|i| i.name.as_str()).collect();
+    let pending: Vec<&str> =
+        status.instances.iter().filter(|i| !i.pending_restart.is_empty()).map(|i| i.name.as_str()).collect();
     assert_eq!((pending, node.instance("gateway@0").await.generation), (vec!["gateway@0"], 1));
     assert!(node.wkctl_ok(&["status"]).await.contains("pending restart: configuration changed"));
     node.wkctl_ok(&["reload", "--apply"]).await;
@@ -356,7 +382,9 @@ async fn row_80_sigterm_cancels_start() {
 async fn scale_override_is_persisted_and_shown() {
     let mut node = TestNode::start().await;
     node.wkctl_ok(&["scale", "worker.channel=2"]).await;
-    assert!(node.wkctl_ok(&["status"]).await.contains("override: worker.channel=2 by command, the configuration says 1"));
+    assert!(
+        node.wkctl_ok(&["status"]).await.contains("override: worker.channel=2 by command, the configuration says 1")
+    );
     node.wkctl_ok(&["stop", "--supervisor"]).await;
     node.wait_for_exit().await;
     node.spawn_supervisor();
@@ -380,7 +408,8 @@ async fn why_shows_last_exit_and_log_tail() {
     assert!(node.wkctl_expect_code(&["status", "worker.user"], 1).await.contains("held by an operator"));
     node.wkctl_ok(&["unhold", "worker.user"]).await;
     node.wkctl_ok(&["reset", "worker.user"]).await;
-    node.wait_for_instance("worker.user@0", "back", |i| i.state() == State::Ready && i.restarts == 0 && !i.crash_loop).await;
+    node.wait_for_instance("worker.user@0", "back", |i| i.state() == State::Ready && i.restarts == 0 && !i.crash_loop)
+        .await;
     let json: Value = serde_json::from_str(&node.wkctl_ok(&["why", "worker.user", "-o", "json"]).await).unwrap();
     assert_eq!(json["last_exit"]["code"], 3);
     assert_eq!(node.wkctl(&["why", "nobody"]).await.status.code(), Some(4));

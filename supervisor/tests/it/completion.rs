@@ -22,8 +22,10 @@ printf '%s\n' "${COMPREPLY[@]}"
 
 /// Returns the candidates that bash offers at the end of a line. Fails if anything is written to standard error.
 fn bash_candidates(line: &str) -> Vec<String> {
-    let output =
-        Command::new("bash").args(["--norc", "-c", COMPLETION_SCRIPT, "bash", env!("CARGO_BIN_EXE_wkctl"), line]).output().unwrap();
+    let output = Command::new("bash")
+        .args(["--norc", "-c", COMPLETION_SCRIPT, "bash", env!("CARGO_BIN_EXE_wkctl"), line])
+        .output()
+        .unwrap();
     assert!(output.status.success() && output.stderr.is_empty(), "{line}: {output:?}");
     String::from_utf8_lossy(&output.stdout).lines().filter(|l| !l.is_empty()).map(str::to_owned).collect()
 }
@@ -32,7 +34,8 @@ fn candidates_for(runtime: &Path, rest: &str) -> Vec<String> {
     bash_candidates(&format!("wkctl --runtime {} {rest}", runtime.display()))
 }
 
-/// Waits until these candidates are offered. On a busy machine the supervisor may not answer within the completion timeout of half a second.
+/// Waits until these candidates are offered. On a busy machine the supervisor may not answer within the completion
+/// timeout of half a second.
 fn wait_for_candidates(runtime: &Path, rest: &str, expected: &[&str]) {
     let (started_at, mut candidates) = (Instant::now(), Vec::new());
     while candidates != expected {
@@ -119,6 +122,10 @@ async fn inaccessible_node_exits_with_77() {
         let mut command = Command::new(&wkctl_path);
         let output = command.arg("--runtime").arg(&runtime).arg("status").uid(65534).gid(65534).output().unwrap();
         let err = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(77) && err.contains("permission denied"), "{}: {output:?}", runtime.display());
+        assert!(
+            output.status.code() == Some(77) && err.contains("permission denied"),
+            "{}: {output:?}",
+            runtime.display()
+        );
     }
 }

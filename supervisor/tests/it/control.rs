@@ -20,13 +20,18 @@ async fn second_supervisor_is_refused_with_pid_of_first() {
 
 #[tokio::test]
 async fn invalid_command_line_exits_with_64() {
-    let run = |args: &'static [&'static str]| tokio::process::Command::new(env!("CARGO_BIN_EXE_wksupervisor")).args(args).output();
+    let run = |args: &'static [&'static str]| {
+        tokio::process::Command::new(env!("CARGO_BIN_EXE_wksupervisor")).args(args).output()
+    };
     for invalid in [&["nonsense"] as &[&str], &["run", "--nonsense"], &[]] {
         let output = run(invalid).await.unwrap();
         assert!(output.status.code() == Some(64) && !output.stderr.is_empty(), "{invalid:?}: {output:?}");
     }
     let help = run(&["--help"]).await.unwrap();
-    assert!(help.status.success() && String::from_utf8_lossy(&help.stdout).contains("64   wrong command line"), "{help:?}");
+    assert!(
+        help.status.success() && String::from_utf8_lossy(&help.stdout).contains("64   wrong command line"),
+        "{help:?}"
+    );
 }
 
 #[tokio::test]
@@ -37,7 +42,10 @@ async fn status_output_formats_and_unknown_names() {
     assert!(!table.contains('\x1b'), "no colours on a pipe");
     let json: serde_json::Value = serde_json::from_str(&node.wkctl_ok(&["status", "-o", "json"]).await).unwrap();
     assert_eq!((&json["overall"], &json["instances"][0]["state"]), (&"ready".into(), &"ready".into()));
-    assert_eq!(node.wkctl_ok(&["status", "worker", "-o", "name"]).await, "worker.user@0\nworker.channel@0\nworker.push@0\n");
+    assert_eq!(
+        node.wkctl_ok(&["status", "worker", "-o", "name"]).await,
+        "worker.user@0\nworker.channel@0\nworker.push@0\n"
+    );
     let deep = node.wkctl_ok(&["status", "--deep"]).await;
     assert!(deep.contains("wk.fault.part"), "{deep}");
     assert_eq!(node.wkctl(&["status", "nobody"]).await.status.code(), Some(4));
@@ -53,7 +61,8 @@ async fn api_is_the_only_daemon_allowed_to_call_supervisor() {
     node.wait_for_event("gateway@0", "asks refused").await;
 }
 
-/// The entrypoint of the container starts `wkctl logs` in the background, and then executes the supervisor in its own process.
+/// The entrypoint of the container starts `wkctl logs` in the background, and then executes the supervisor in its own
+/// process.
 #[tokio::test]
 async fn wkctl_started_by_entrypoint_may_call_supervisor() {
     let builder = NodeBuilder::new("");
@@ -65,8 +74,15 @@ async fn wkctl_started_by_entrypoint_may_call_supervisor() {
             shift
             exec "$@""#;
         let mut shell = Command::new("sh");
-        shell.args(["-c", script, env!("CARGO_BIN_EXE_wkctl")]).arg(runtime).arg(supervisor.get_program()).args(supervisor.get_args());
-        shell.envs(supervisor.get_envs().filter_map(|(key, value)| Some((key, value?)))).stdin(Stdio::null()).kill_on_drop(true);
+        shell
+            .args(["-c", script, env!("CARGO_BIN_EXE_wkctl")])
+            .arg(runtime)
+            .arg(supervisor.get_program())
+            .args(supervisor.get_args());
+        shell
+            .envs(supervisor.get_envs().filter_map(|(key, value)| Some((key, value?))))
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
         shell
     });
     node.wait_for_output("it was answered").await;
@@ -75,18 +91,27 @@ async fn wkctl_started_by_entrypoint_may_call_supervisor() {
 #[tokio::test]
 async fn scales_a_pool_up_and_down() {
     let node = TestNode::start().await;
-    // Moving work between slots takes three steps, each with a new epoch of the node table. A move that takes too long is cancelled and tried again.
-    let is_rebalanced = |from: u64, to: u64, text: &str| to == from + 3 || to > from + 3 && text.contains("tried again");
+    // Moving work between slots takes three steps, each with a new epoch of the node table. A move that takes too long
+    // is cancelled and tried again.
+    let is_rebalanced =
+        |from: u64, to: u64, text: &str| to == from + 3 || to > from + 3 && text.contains("tried again");
     let before = node.status().await.epoch;
     let text = node.wkctl_ok(&["scale", "worker.channel=3"]).await;
     let status = node.status().await;
     assert!(is_rebalanced(before, status.epoch, &text), "{before} {}: {text}", status.epoch);
-    assert_eq!(status.instances.iter().filter(|i| i.name.starts_with("worker.channel@") && i.state() == State::Ready).count(), 3);
+    assert_eq!(
+        status.instances.iter().filter(|i| i.name.starts_with("worker.channel@") && i.state() == State::Ready).count(),
+        3
+    );
     let (before, old_pid) = (status.epoch, node.instance("worker.channel@0").await.pid);
     let text = node.wkctl_ok(&["scale", "worker.channel=1"]).await;
     assert!(text.contains("clean 2"), "{text}");
     let status = node.status().await;
-    assert!(is_rebalanced(before, status.epoch, &text) && status.instances.len() == 7, "{before} {}: {text}", status.epoch);
+    assert!(
+        is_rebalanced(before, status.epoch, &text) && status.instances.len() == 7,
+        "{before} {}: {text}",
+        status.epoch
+    );
     assert_eq!(node.instance("worker.channel@0").await.pid, old_pid);
     let epoch = std::fs::read_to_string(node.dir().join("data/supervisor/epoch")).unwrap();
     assert_eq!(epoch.trim(), status.epoch.to_string());
@@ -130,7 +155,10 @@ async fn aggregates_metrics_of_all_daemons() {
     let node = TestNode::start().await;
     let page = node.wkctl_ok(&["metrics"]).await;
     assert_eq!(page.matches("# TYPE fault_up gauge").count(), 1, "{page}");
-    assert!(page.contains("fault_up{instance=\"cluster@0\"} 1") && page.contains("wk_supervisor_signals_total"), "{page}");
+    assert!(
+        page.contains("fault_up{instance=\"cluster@0\"} 1") && page.contains("wk_supervisor_signals_total"),
+        "{page}"
+    );
 }
 
 #[tokio::test]

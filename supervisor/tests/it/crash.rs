@@ -20,7 +20,9 @@ async fn restarts_only_the_killed_daemon_immediately() {
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let new_generation = restarted.generation.to_string();
     node.wait_for_events("admitted again", |events| {
-        events.iter().position(|(instance, generation, event)| instance == "gateway@0" && *generation == new_generation && event == "admit")
+        events.iter().position(|(instance, generation, event)| {
+            instance == "gateway@0" && *generation == new_generation && event == "admit"
+        })
     })
     .await;
     for old in before.instances.iter().filter(|instance| instance.name != "gateway@0") {
@@ -34,7 +36,9 @@ async fn crash_loop_backs_off_and_shows_reason() {
     let node = TestNode::start().await;
     node.set_fault("worker.user@0", "crash=1");
     node.signal("worker.user@0", Signal::SIGKILL).await;
-    let looping = node.wait_for_instance("worker.user@0", "in a crash loop", |i| i.crash_loop && i.state() == State::Backoff).await;
+    let looping = node
+        .wait_for_instance("worker.user@0", "in a crash loop", |i| i.crash_loop && i.state() == State::Backoff)
+        .await;
     assert!(looping.why.contains("exit 1; next try in") && looping.why.contains("crash loop"), "{}", looping.why);
     // The instance leaves the state `backoff` for each restart, so repeat the command until it shows the backoff.
     let (code, out) = node.wkctl_until_contains(&["status"], &["backoff", "exit 1"]).await;
@@ -44,8 +48,8 @@ async fn crash_loop_backs_off_and_shows_reason() {
     node.wait_for_status("ready", |s| s.overall == "ready").await;
 }
 
-/// Catalogue rows 12 and 20: SIGCHLD reports the stopped process, which is then probed and replaced. The reported reason proves that the
-/// probe found it, and not a later liveness check.
+/// Catalogue rows 12 and 20: SIGCHLD reports the stopped process, which is then probed and replaced. The reported
+/// reason proves that the probe found it, and not a later liveness check.
 #[tokio::test]
 async fn replaces_sigstopped_daemon_after_failed_probe() {
     let node = TestNode::start().await;

@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::harness::{NodeBuilder, WAIT_TIMEOUT};
 
-/// Runs a command as process 1, and signals it while it or its child waits for data from `fifo`. It must end with code 0.
+/// Runs a command as process 1, and signals it while it or its child waits for data from `fifo`. It must end with
+/// code 0.
 async fn assert_stops_while_reading(builder: NodeBuilder, fifo: &Path, signal: Signal, argv: &[&OsStr]) {
     let unshare_args = ["--pid", "--fork", "--mount-proc", "--kill-child"];
     if !Command::new("unshare").args(unshare_args).arg("true").status().await.is_ok_and(|status| status.success()) {

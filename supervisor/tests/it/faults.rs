@@ -1,4 +1,5 @@
-//! Tests rows of the fault catalogue (`docs/faults.md`) with real processes: slow starts, hangs, logs and the runtime folder.
+//! Tests rows of the fault catalogue (`docs/faults.md`) with real processes: slow starts, hangs, logs and the runtime
+//! folder.
 
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -15,14 +16,17 @@ use crate::harness::{FAULTS_DIR, NodeBuilder, TestNode, WAIT_TIMEOUT, remove_fol
 /// A start that takes longer than its timeout is not ended while the daemon makes progress.
 #[tokio::test]
 async fn row_10_start_with_progress_outlives_its_timeout() {
-    let node = NodeBuilder::new("supervisor:\n  daemons:\n    api: {startTimeout: 2s}").with_fault("api@0", "busy=4000").spawn();
+    let node = NodeBuilder::new("supervisor:\n  daemons:\n    api: {startTimeout: 2s}")
+        .with_fault("api@0", "busy=4000")
+        .spawn();
     let api = node.wait_for_instance("api@0", "late", |i| i.why.contains("still working")).await;
     assert_eq!(api.state(), State::Starting);
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     assert_eq!(node.instance("api@0").await.generation, 1);
 }
 
-/// The executor of a daemon is blocked, although its other threads continue. Another daemon reports it, and it is killed and replaced.
+/// The executor of a daemon is blocked, although its other threads continue. Another daemon reports it, and it is
+/// killed and replaced.
 #[tokio::test]
 async fn rows_12_and_13_blocked_executor_is_a_hang() {
     let node = NodeBuilder::new("").with_fault("worker.user@0", "hang-on-usr1 once").spawn();
@@ -30,11 +34,20 @@ async fn rows_12_and_13_blocked_executor_is_a_hang() {
     let old = node.instance("worker.user@0").await;
     let channel = wk_rpc::dial(node.runtime().join("node.sock")).await.unwrap();
     let mut client = NodeTableClient::new(channel);
-    let table = client.watch(WatchRequest { instance: "test".into() }).await.unwrap().into_inner().message().await.unwrap().unwrap();
+    let table = client
+        .watch(WatchRequest { instance: "test".into() })
+        .await
+        .unwrap()
+        .into_inner()
+        .message()
+        .await
+        .unwrap()
+        .unwrap();
     let incarnation = table.instances.iter().find(|i| i.name == "worker.user@0").unwrap().incarnation;
     node.signal("worker.user@0", Signal::SIGUSR1).await;
     node.wait_for_event("worker.user@0", "hangs").await;
-    let report = StallReport { reporter: "test".into(), instance: "worker.user@0".into(), incarnation, stalled_ms: 2000 };
+    let report =
+        StallReport { reporter: "test".into(), instance: "worker.user@0".into(), incarnation, stalled_ms: 2000 };
     client.report_stall(report).await.unwrap();
     node.wait_for_restart("worker.user@0", old.generation).await;
     // The reason shows that the probe found the hang, and not a later liveness check.
@@ -76,10 +89,13 @@ async fn row_25_daemon_logs_while_supervisor_is_stopped() {
     node.wait_for_restart("worker.user@0", old.generation).await;
 }
 
-/// A log over its size limit is rotated while the daemon writes to it. Lines written afterwards still appear in `wkctl why`.
+/// A log over its size limit is rotated while the daemon writes to it. Lines written afterwards still appear in
+/// `wkctl why`.
 #[tokio::test]
 async fn log_is_rotated_while_daemon_runs() {
-    let node = NodeBuilder::new("supervisor:\n  logBytes: 64KB").with_fault("worker.user@0", "flood=1 exit-on-usr1=78").spawn();
+    let node = NodeBuilder::new("supervisor:\n  logBytes: 64KB")
+        .with_fault("worker.user@0", "flood=1 exit-on-usr1=78")
+        .spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let log = node.dir().join("logs/worker.user@0.log");
     let rotated = node.dir().join("logs/worker.user@0.log.1");
@@ -126,7 +142,10 @@ async fn row_27_daemon_runs_without_log_folder() {
     node.wait_for_restart("worker.user@0", old.generation).await;
     let supervisor_log = || std::fs::read_to_string(moved_logs.join("supervisor.log")).unwrap();
     let poll = async {
-        while !["log cannot be opened, using the supervisor's log", "nowhere to write"].iter().all(|line| supervisor_log().contains(line)) {
+        while !["log cannot be opened, using the supervisor's log", "nowhere to write"]
+            .iter()
+            .all(|line| supervisor_log().contains(line))
+        {
             // Poll, because nothing signals a change of the file.
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -134,7 +153,8 @@ async fn row_27_daemon_runs_without_log_folder() {
     assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{}", supervisor_log());
 }
 
-/// The supervisor as the first process of a container: it handles SIGTERM, reaps orphans, and exits when all daemons are down.
+/// The supervisor as the first process of a container: it handles SIGTERM, reaps orphans, and exits when all daemons
+/// are down.
 #[tokio::test]
 async fn row_39_as_pid_1_reaps_orphans_and_exits() {
     let unshare = |base_command: tokio::process::Command| {
@@ -185,17 +205,20 @@ async fn row_51_control_socket_is_closed_to_others() {
     assert_eq!(mode(&node.runtime().join("control.sock")) & 0o117, 0, "not for others");
 }
 
-/// Another program has deleted everything in the runtime folder. The sockets and the state file are created again, and the daemons keep running.
+/// Another program has deleted everything in the runtime folder. The sockets and the state file are created again, and
+/// the daemons keep running.
 #[tokio::test]
 async fn row_50_recreates_deleted_runtime_folder() {
-    // The sandbox is off: the test creates the folder of the faults again, and the sandbox rules of running daemons would only allow the
-    // old folder.
+    // The sandbox is off: the test creates the folder of the faults again, and the sandbox rules of running daemons
+    // would only allow the old folder.
     let mut node = NodeBuilder::new("supervisor: {sandbox: false}").spawn();
     let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
     remove_folder(&node.runtime());
     std::fs::create_dir_all(node.dir().join(FAULTS_DIR)).unwrap();
     let status = node.wait_for_status("reachable again", |s| s.overall == "ready").await;
-    let pids = |s: &wk_proto::supervisor::v1::Snapshot| s.instances.iter().map(|i| (i.name.clone(), i.pid)).collect::<Vec<_>>();
+    let pids = |s: &wk_proto::supervisor::v1::Snapshot| {
+        s.instances.iter().map(|i| (i.name.clone(), i.pid)).collect::<Vec<_>>()
+    };
     assert_eq!((pids(&status), status.supervisor_pid), (pids(&before), before.supervisor_pid));
     node.wait_for_output("the runtime folder was cleaned").await;
     // The two sockets are created again independently.
@@ -204,7 +227,9 @@ async fn row_50_recreates_deleted_runtime_folder() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), socket_restored).await.expect("the socket of the daemons is made again");
+    tokio::time::timeout(Duration::from_secs(30), socket_restored)
+        .await
+        .expect("the socket of the daemons is made again");
     let old = node.instance("worker.user@0").await;
     node.signal("worker.user@0", Signal::SIGKILL).await;
     node.wait_for_restart("worker.user@0", old.generation).await;

@@ -1,4 +1,5 @@
-//! Tests the locations of files: relative folders in the configuration, and logs that are moved away while daemons write to them.
+//! Tests the locations of files: relative folders in the configuration, and logs that are moved away while daemons
+//! write to them.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -11,7 +12,11 @@ use crate::harness::{NodeBuilder, TestNode, WAIT_TIMEOUT, remove_folder};
 
 /// Data folder, hash of the configuration (which covers all folders), and pids.
 fn paths_and_pids(status: &Snapshot) -> (String, String, Vec<(String, u32)>) {
-    (status.data_dir.clone(), status.config_hash.clone(), status.instances.iter().map(|i| (i.name.clone(), i.pid)).collect())
+    (
+        status.data_dir.clone(),
+        status.config_hash.clone(),
+        status.instances.iter().map(|i| (i.name.clone(), i.pid)).collect(),
+    )
 }
 
 #[tokio::test]
@@ -31,7 +36,8 @@ async fn relative_folders_resolve_against_original_cwd() {
     // The next supervisor is started in another folder, as by a service manager.
     node.kill_supervisor().await;
     node.spawn_supervisor_in("/");
-    let second = node.wait_for_status("taken over", |s| s.overall == "ready" && s.supervisor_pid != first.supervisor_pid).await;
+    let second =
+        node.wait_for_status("taken over", |s| s.overall == "ready" && s.supervisor_pid != first.supervisor_pid).await;
     assert_eq!(paths_and_pids(&second), paths_and_pids(&first));
     assert!(node.wkctl_ok(&["reload"]).await.contains("no key differs"));
     node.wkctl_ok(&["reexec"]).await;
@@ -60,7 +66,8 @@ async fn moved_or_deleted_logs_are_reopened() {
     let mut status = node.status().await;
     for scenario in ["removed", "renamed", "removed with the folder", "removed after the supervisor was killed"] {
         let daemon_logs = status.instances.iter().map(|i| (format!("{}.log", i.name), i.pid));
-        let all_logs: Vec<(String, u32)> = daemon_logs.chain([("supervisor.log".to_owned(), status.supervisor_pid)]).collect();
+        let all_logs: Vec<(String, u32)> =
+            daemon_logs.chain([("supervisor.log".to_owned(), status.supervisor_pid)]).collect();
         for (log, _) in &all_logs {
             match scenario {
                 "renamed" => fs::rename(logs.join(log), logs.join(format!("{log}.old"))).unwrap(),
@@ -80,7 +87,10 @@ async fn moved_or_deleted_logs_are_reopened() {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        assert!(tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(), "{scenario}: new lines are not in the old place");
+        assert!(
+            tokio::time::timeout(WAIT_TIMEOUT, poll).await.is_ok(),
+            "{scenario}: new lines are not in the old place"
+        );
         if scenario == "removed with the folder" {
             node.kill_and_respawn_supervisor().await;
         }

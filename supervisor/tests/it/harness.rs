@@ -17,7 +17,8 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::supervisor_client::SupervisorClient;
 use wk_proto::supervisor::v1::{HelloRequest, InstanceStatus, Snapshot, StatusRequest};
 
-/// Folder with the fault files of the daemons, relative to the test's folder. It is in the runtime folder, where every daemon may write.
+/// Folder with the fault files of the daemons, relative to the test's folder. It is in the runtime folder, where every
+/// daemon may write.
 pub(crate) const FAULTS_DIR: &str = "r/1001/faults";
 
 /// Timeout of every wait. A busy machine needs a few seconds.
@@ -42,13 +43,18 @@ impl NodeBuilder {
         std::fs::create_dir_all(dir.path().join(FAULTS_DIR)).unwrap();
         let target_dir = Path::new(env!("CARGO_BIN_EXE_wksupervisor")).parent().unwrap();
         let fault_child = target_dir.join("examples/wk-fault-child");
-        assert!(fault_child.exists(), "{} is missing: run the tests of the whole package, which build it", fault_child.display());
+        assert!(
+            fault_child.exists(),
+            "{} is missing: run the tests of the whole package, which build it",
+            fault_child.display()
+        );
         for name in BINARIES {
             symlink(&fault_child, bin.join(name)).unwrap();
         }
         let root = dir.path().display();
         let text = format!(
-            "rootDir: {root}\naddr: tcp://127.0.0.1:0\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\nmanager:\n  addr: 127.0.0.1:0\n{extra_config}\n"
+            "rootDir: {root}\naddr: tcp://127.0.0.1:0\nwsAddr: ws://127.0.0.1:0\nhttpAddr: 127.0.0.1:0\n\
+             manager:\n  addr: 127.0.0.1:0\n{extra_config}\n"
         );
         std::fs::write(dir.path().join("wukongim.yaml"), text).unwrap();
         Self { dir }
@@ -100,8 +106,8 @@ fn spawn_command(dir: &Path, mut command: Command) -> Child {
     command.spawn().unwrap()
 }
 
-/// Copies a program in a separate process. If this process had the new file open for writing, a child that another test is starting could inherit the
-/// descriptor for a moment. The kernel does not execute a file that is open for writing.
+/// Copies a program in a separate process. If this process had the new file open for writing, a child that another test
+/// is starting could inherit the descriptor for a moment. The kernel does not execute a file that is open for writing.
 pub(crate) fn copy_program(from: impl AsRef<Path>, to: impl AsRef<Path>) {
     let copied = std::process::Command::new("cp").arg(from.as_ref()).arg(to.as_ref()).status().unwrap();
     assert!(copied.success(), "cp {} {}", from.as_ref().display(), to.as_ref().display());
@@ -111,7 +117,11 @@ pub(crate) fn copy_program(from: impl AsRef<Path>, to: impl AsRef<Path>) {
 pub(crate) fn supervisor_command(dir: &Path) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
     command.arg("run").arg("--config").arg(dir.join("wukongim.yaml")).arg("--runtime").arg(dir.join("r"));
-    command.env("WK_BIN_DIR", dir.join("bin")).env("WK_FAULTS", dir.join(FAULTS_DIR)).stdin(Stdio::null()).kill_on_drop(true);
+    command
+        .env("WK_BIN_DIR", dir.join("bin"))
+        .env("WK_FAULTS", dir.join(FAULTS_DIR))
+        .stdin(Stdio::null())
+        .kill_on_drop(true);
     command
 }
 
@@ -159,8 +169,13 @@ impl TestNode {
         text.lines().filter_map(split).collect()
     }
 
-    /// Waits until `find` returns something for the recorded events. A child may write an event after the supervisor has already moved on.
-    pub(crate) async fn wait_for_events<T>(&self, description: &str, find: impl Fn(&[(String, String, String)]) -> Option<T>) -> T {
+    /// Waits until `find` returns something for the recorded events. A child may write an event after the supervisor
+    /// has already moved on.
+    pub(crate) async fn wait_for_events<T>(
+        &self,
+        description: &str,
+        find: impl Fn(&[(String, String, String)]) -> Option<T>,
+    ) -> T {
         let poll = async {
             loop {
                 if let Some(found) = find(&self.events()) {
@@ -238,7 +253,8 @@ impl TestNode {
         kill(Pid::from_raw(i32::try_from(pid).unwrap()), signal).unwrap();
     }
 
-    /// Stops the supervisor, and waits until all its threads are stopped. After the signal alone, they could still answer for a moment.
+    /// Stops the supervisor, and waits until all its threads are stopped. After the signal alone, they could still
+    /// answer for a moment.
     pub(crate) fn suspend_supervisor(&self) {
         self.signal_supervisor(Signal::SIGSTOP);
         let pid = self.supervisor.id().expect("the supervisor runs");
@@ -353,13 +369,21 @@ impl TestNode {
             if expected.iter().all(|part| text.contains(part)) {
                 return (output.status.code(), text);
             }
-            assert!(started_at.elapsed() < WAIT_TIMEOUT, "wkctl {args:?} does not say {expected:?}: {output:?}\n{}", self.output());
+            assert!(
+                started_at.elapsed() < WAIT_TIMEOUT,
+                "wkctl {args:?} does not say {expected:?}: {output:?}\n{}",
+                self.output()
+            );
         }
     }
 
     /// Processes with the folder of this node in their environment, without the supervisor.
     pub(crate) fn processes(&self) -> BTreeMap<u32, String> {
-        find_processes(self.dir.path()).unwrap().into_iter().filter(|(pid, _)| Some(*pid) != self.supervisor.id()).collect()
+        find_processes(self.dir.path())
+            .unwrap()
+            .into_iter()
+            .filter(|(pid, _)| Some(*pid) != self.supervisor.id())
+            .collect()
     }
 }
 
@@ -401,8 +425,9 @@ impl Drop for TestNode {
 
 /// Runs a supervisor that must end by itself and leave no process.
 pub(crate) async fn run_until_exit(builder: &NodeBuilder) -> anyhow::Result<(i32, String)> {
-    let output =
-        tokio::time::timeout(WAIT_TIMEOUT, supervisor_command(builder.path()).output()).await.context("the supervisor does not end")??;
+    let output = tokio::time::timeout(WAIT_TIMEOUT, supervisor_command(builder.path()).output())
+        .await
+        .context("the supervisor does not end")??;
     let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let leftovers = find_processes(builder.path())?;
     if !leftovers.is_empty() {

@@ -9,7 +9,12 @@ use clap::CommandFactory;
 use crate::harness::TestNode;
 
 fn wkctl(args: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_wkctl")).args(args).env("COLUMNS", "80").stdin(Stdio::null()).output().unwrap();
+    let output = Command::new(env!("CARGO_BIN_EXE_wkctl"))
+        .args(args)
+        .env("COLUMNS", "80")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }
 
@@ -18,7 +23,10 @@ fn help_is_short_and_grouped_by_task() {
     for (args, exit) in [(&["--help"][..], 0), (&["-h"], 0), (&["help"], 0), (&[], 2)] {
         let (code, text) = wkctl(args);
         assert!(code == Some(exit) && text.contains("\nLook at the node:\n  status "), "{args:?}: {text}");
-        assert!(text.lines().count() <= 70 && !text.contains("quiesce") && !text.contains("complete "), "{args:?}: {text}");
+        assert!(
+            text.lines().count() <= 70 && !text.contains("quiesce") && !text.contains("complete "),
+            "{args:?}: {text}"
+        );
     }
 }
 
@@ -60,7 +68,8 @@ fn check_warns_if_both_sets_of_units_are_enabled() {
     std::fs::create_dir(&wants).unwrap();
     let enable = |unit: &str| {
         std::os::unix::fs::symlink(dir.path().join(unit), wants.join(unit)).unwrap();
-        let config_source = wk_supervisor::config::ConfigSource { file: Some(dir.path().join("missing.yaml")), ..Default::default() };
+        let config_source =
+            wk_supervisor::config::ConfigSource { file: Some(dir.path().join("missing.yaml")), ..Default::default() };
         let (found, _) = wk_supervisor::check::run(&config_source, &wk_config::Env::default(), &[dir.path()]);
         found.into_iter().find(|finding| finding.text.contains("both enabled")).map(|finding| finding.advice)
     };

@@ -1,4 +1,5 @@
-//! Tests of an invalid configuration while daemons are running. The daemons must never be left without a supervisor (catalogue rows 40, 52 and 71).
+//! Tests of an invalid configuration while daemons are running. The daemons must never be left without a supervisor
+//! (catalogue rows 40, 52 and 71).
 
 use std::process::Stdio;
 
@@ -27,11 +28,16 @@ async fn row_52_invalid_config_aborts_reexec() {
     edit_config(&node, "90s", "ninety");
     let output = node.wkctl(&["reexec"]).await;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.code() == Some(78) && text.contains("connIdleTime") && text.contains("the old supervisor goes on"), "{output:?}");
+    assert!(
+        output.status.code() == Some(78)
+            && text.contains("connIdleTime")
+            && text.contains("the old supervisor goes on"),
+        "{output:?}"
+    );
     assert_eq!(incarnations(&wait_ready(&node).await), incarnations(&before));
     node.wkctl_ok(&["restart", "worker.user"]).await;
-    // A changed node id only takes effect in a new supervisor process. After `wkctl reexec`, the supervisor still finds its daemons in
-    // their old folder.
+    // A changed node id only takes effect in a new supervisor process. After `wkctl reexec`, the supervisor still finds
+    // its daemons in their old folder.
     let before = wait_ready(&node).await;
     edit_config(&node, "connIdleTime: ninety", "cluster:\n  nodeId: 1002");
     node.wkctl_ok(&["reexec"]).await;
@@ -48,18 +54,23 @@ async fn row_40_successor_adopts_despite_invalid_config() {
     let second = wait_for_successor(&node, &first).await;
     assert_eq!(incarnations(&second), incarnations(&first), "{}", node.output());
     node.wait_for_output("the previous configuration stays in use").await;
-    let refusal_count = node.output().lines().filter(|l| l.contains("configuration refused") && l.contains("wkctl reload")).count();
+    let refusal_count =
+        node.output().lines().filter(|l| l.contains("configuration refused") && l.contains("wkctl reload")).count();
     assert_eq!(refusal_count, 1, "{}", node.output());
     assert!(first.config_refused.is_empty() && second.config_refused.contains("wkctl reload"), "{second:?}");
     let status_text = String::from_utf8(node.wkctl(&["status"]).await.stdout).unwrap();
-    assert!(status_text.contains("configuration refused") && status_text.contains("correct it, then `wkctl reload`"), "{status_text}");
+    assert!(
+        status_text.contains("configuration refused") && status_text.contains("correct it, then `wkctl reload`"),
+        "{status_text}"
+    );
     assert_eq!(node.wkctl(&["reload"]).await.status.code(), Some(78), "still bad");
     assert_eq!(node.status().await.config_refused, second.config_refused);
     edit_config(&node, "connIdleTime: [", "cluster:\n  nodeId: 1002");
     let reload_output = node.wkctl_ok(&["reload"]).await;
     assert!(reload_output.contains("with the next start of the supervisor: cluster.nodeId"), "{reload_output}");
     assert_eq!(node.status().await.config_refused, "", "a good file was taken");
-    // A new supervisor keeps the old node id while daemons are running. With the new id it would start a second node beside them.
+    // A new supervisor keeps the old node id while daemons are running. With the new id it would start a second node
+    // beside them.
     node.kill_and_respawn_supervisor().await;
     let third = wait_for_successor(&node, &second).await;
     assert_eq!((incarnations(&third), third.waiting_keys), (incarnations(&first), vec!["cluster.nodeId".to_owned()]));
@@ -72,7 +83,12 @@ async fn reap_works_despite_invalid_config() {
     edit_config(&node, "90s", "ninety");
     node.kill_supervisor().await;
     let mut command = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
-    command.arg("reap").arg("--config").arg(node.dir().join("wukongim.yaml")).arg("--runtime").arg(node.dir().join("r"));
+    command
+        .arg("reap")
+        .arg("--config")
+        .arg(node.dir().join("wukongim.yaml"))
+        .arg("--runtime")
+        .arg(node.dir().join("r"));
     let output = command.env("SERVICE_RESULT", "success").stdin(Stdio::null()).output().await.unwrap();
     assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains("cluster@0"), "{output:?}");
     assert!(node.processes().is_empty(), "{:?}", node.processes());
@@ -86,10 +102,14 @@ async fn reap_works_despite_invalid_config() {
 #[tokio::test]
 async fn start_ignores_implausible_limits_but_reload_refuses() {
     let low_fd_limit = "supervisor:\n  daemons:\n    gateway:\n      filesMax: 5";
-    let node = NodeBuilder::new(&format!("connIdleTime: 180\nretention:\n  totalBytes: 50\nworker:\n  push: 2\n{low_fd_limit}")).spawn();
+    let node = NodeBuilder::new(&format!(
+        "connIdleTime: 180\nretention:\n  totalBytes: 50\nworker:\n  push: 2\n{low_fd_limit}"
+    ))
+    .spawn();
     wait_ready(&node).await;
     node.wait_for_output(
-        "warning: retention.totalBytes = \"50\" is ignored: expected a size with its unit: write 50KB, 50MB, 50GB or 50TB",
+        "warning: retention.totalBytes = \"50\" is ignored: expected a size with its unit: write 50KB, 50MB, 50GB or \
+         50TB",
     )
     .await;
     let status_text = node.wkctl_ok(&["status"]).await;
@@ -111,13 +131,18 @@ async fn start_ignores_implausible_limits_but_reload_refuses() {
     let check_output = check.arg("check").arg("--config").arg(node.dir().join("wukongim.yaml")).output().await.unwrap();
     let text = String::from_utf8_lossy(&check_output.stdout).into_owned();
     assert!(check_output.status.code() == Some(78) && lists_refusals(&text), "{text}");
-    for (invalid, valid) in
-        [("totalBytes: 50", "totalBytes: 50GB"), ("connIdleTime: 180", "connIdleTime: 180s"), ("filesMax: 5", "filesMax: 500")]
-    {
+    for (invalid, valid) in [
+        ("totalBytes: 50", "totalBytes: 50GB"),
+        ("connIdleTime: 180", "connIdleTime: 180s"),
+        ("filesMax: 5", "filesMax: 500"),
+    ] {
         edit_config(&node, invalid, valid);
     }
     let text = node.wkctl_ok(&["reload", "--dry-run"]).await;
-    assert!(text.contains("warning: unknown key: worker.push") && text.contains("did you mean workers.push?"), "{text}");
+    assert!(
+        text.contains("warning: unknown key: worker.push") && text.contains("did you mean workers.push?"),
+        "{text}"
+    );
     node.wkctl_ok(&["reload"]).await;
     assert!(node.status().await.left_out.is_empty());
 }
@@ -132,7 +157,10 @@ async fn emptied_config_file_is_refused() {
         for args in [&["reload", "--dry-run"][..], &["reload", "--apply"], &["reexec"]] {
             let output = node.wkctl(args).await;
             let text = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(output.status.code() == Some(78) && text.contains("has lost all of its keys"), "{content:?} {output:?}");
+            assert!(
+                output.status.code() == Some(78) && text.contains("has lost all of its keys"),
+                "{content:?} {output:?}"
+            );
         }
     }
     assert_eq!(node.status().await.config_hash, before.config_hash);
@@ -147,6 +175,10 @@ async fn files_max_above_hard_limit_is_refused_at_start() {
     let checked = check.arg("check").arg("--config").arg(builder.path().join("wukongim.yaml")).output().await.unwrap();
     for output in [started, checked] {
         let text = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        assert!(output.status.code() == Some(78) && text.contains("gateway.filesMax = 999999999999 is above the hard limit"), "{text}");
+        assert!(
+            output.status.code() == Some(78)
+                && text.contains("gateway.filesMax = 999999999999 is above the hard limit"),
+            "{text}"
+        );
     }
 }

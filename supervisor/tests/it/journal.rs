@@ -19,7 +19,8 @@ fn read_until(journal: &UnixDatagram, predicate: impl Fn(&Entry) -> bool) -> Vec
     while Instant::now() < deadline {
         let Ok(length) = journal.recv(&mut buffer) else { continue };
         let text = String::from_utf8(buffer[..length].to_vec()).unwrap();
-        let entry: Entry = text.lines().filter_map(|l| l.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
+        let entry: Entry =
+            text.lines().filter_map(|l| l.split_once('=')).map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
         let found = predicate(&entry);
         entries.push(entry);
         if found {
@@ -56,15 +57,21 @@ async fn crash_is_logged_with_structured_fields() {
     node.signal("api@0", Signal::SIGKILL).await;
     let entries = read_until(&journal, |e| field_of(e, "WK_TO") == "backoff");
     let crash = entries.last().unwrap();
-    let fields = ["WK_INSTANCE", "WK_GENERATION", "WK_FROM", "WK_CAUSE", "PRIORITY", "SYSLOG_IDENTIFIER"].map(|f| field_of(crash, f));
+    let fields = ["WK_INSTANCE", "WK_GENERATION", "WK_FROM", "WK_CAUSE", "PRIORITY", "SYSLOG_IDENTIFIER"]
+        .map(|f| field_of(crash, f));
     assert_eq!(fields, ["api@0", "1", "ready", "signal", "4", "wksupervisor"], "{crash:?}");
     assert_eq!(field_of(crash, "MESSAGE_ID").len(), 32);
     assert!(field_of(crash, "MESSAGE").starts_with("api@0: ready -> backoff (signal): signal 9"), "{crash:?}");
     // Daemons that require it are reported as degraded, and then as ready again.
-    let entries = read_until(&journal, |e| field_of(e, "WK_INSTANCE") == "plugin-host@0" && field_of(e, "WK_TO") == "ready");
-    let degraded = entries.iter().find(|e| field_of(e, "WK_INSTANCE") == "plugin-host@0" && field_of(e, "WK_TO") == "degraded").unwrap();
+    let entries =
+        read_until(&journal, |e| field_of(e, "WK_INSTANCE") == "plugin-host@0" && field_of(e, "WK_TO") == "ready");
+    let degraded = entries
+        .iter()
+        .find(|e| field_of(e, "WK_INSTANCE") == "plugin-host@0" && field_of(e, "WK_TO") == "degraded")
+        .unwrap();
     assert!(
-        field_of(degraded, "WK_CAUSE") == "dependency" && field_of(degraded, "MESSAGE").contains("what it needs is away: api@0 is"),
+        field_of(degraded, "WK_CAUSE") == "dependency"
+            && field_of(degraded, "MESSAGE").contains("what it needs is away: api@0 is"),
         "{degraded:?}"
     );
     node.wait_for_restart("api@0", 1).await;

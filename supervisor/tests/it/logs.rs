@@ -15,10 +15,15 @@ fn append_log(node: &TestNode, instance: &str, text: &str) {
     log.write_all(text.as_bytes()).unwrap();
 }
 
-/// A node with text lines in the log of the api, and JSON lines in that of the gateway. The last word of a line is its position in time.
+/// A node with text lines in the log of the api, and JSON lines in that of the gateway. The last word of a line is its
+/// position in time.
 async fn node_with_logs() -> TestNode {
     let node = TestNode::start().await;
-    append_log(&node, "api@0", "2026-01-01T00:00:01.000001Z ERROR wk: 1\n  continued 2\n2026-01-01T00:00:03.000000Z  INFO wk: ERROR 4\n");
+    append_log(
+        &node,
+        "api@0",
+        "2026-01-01T00:00:01.000001Z ERROR wk: 1\n  continued 2\n2026-01-01T00:00:03.000000Z  INFO wk: ERROR 4\n",
+    );
     append_log(&node, "api@0", "2026-01-01T00:00:05.000000Z DEBUG wk: 6\n");
     for (time, level, position) in [("01.000002", "WARN", 3), ("04.000000", "INFO", 5)] {
         append_log(
@@ -60,7 +65,11 @@ async fn follow_applies_level_filter() {
     let mut lines = BufReader::new(follow.stdout.take().unwrap()).lines();
     for expected in ["1", "2", "3", "8"] {
         if expected == "8" {
-            append_log(&node, "api@0", "2026-01-01T00:00:06.000000Z  INFO wk: 7\n2026-01-01T00:00:07.000000Z  WARN wk: 8\n");
+            append_log(
+                &node,
+                "api@0",
+                "2026-01-01T00:00:06.000000Z  INFO wk: 7\n2026-01-01T00:00:07.000000Z  WARN wk: 8\n",
+            );
         }
         let line = tokio::time::timeout(WAIT_TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
         assert_eq!(line_position(&line), expected, "{line}");

@@ -28,23 +28,41 @@ async fn start_is_timed_per_phase() {
     let metrics = scrape(&node).await;
     for daemon in ["cluster", "gateway", "api", "worker.user", "worker.channel", "worker.push", "plugin-host"] {
         for phase in ["exec", "init", "wait", "handshake", "total"] {
-            assert_eq!(metric_value(&metrics, "wk_supervisor_start_seconds_count", &[("daemon", daemon), ("phase", phase)]), 1.0);
+            assert_eq!(
+                metric_value(&metrics, "wk_supervisor_start_seconds_count", &[("daemon", daemon), ("phase", phase)]),
+                1.0
+            );
         }
         let instance = format!("{daemon}@0");
         assert_eq!(metric_value(&metrics, "wk_supervisor_instance_ready", &[("instance", &instance)]), 1.0);
-        assert_eq!(metric_value(&metrics, "wk_supervisor_instance_state", &[("instance", &instance), ("state", "ready")]), 1.0);
-        assert_eq!(metric_value(&metrics, "wk_supervisor_instance_state", &[("instance", &instance), ("state", "backoff")]), 0.0);
+        assert_eq!(
+            metric_value(&metrics, "wk_supervisor_instance_state", &[("instance", &instance), ("state", "ready")]),
+            1.0
+        );
+        assert_eq!(
+            metric_value(&metrics, "wk_supervisor_instance_state", &[("instance", &instance), ("state", "backoff")]),
+            0.0
+        );
         for (family, min) in [("cpu_seconds_total", 0.0), ("resident_bytes", 100_000.0), ("open_fds", 4.0)] {
-            assert!(metric_value(&metrics, &format!("wk_supervisor_instance_{family}"), &[("instance", &instance)]) >= min, "{family}");
+            assert!(
+                metric_value(&metrics, &format!("wk_supervisor_instance_{family}"), &[("instance", &instance)]) >= min,
+                "{family}"
+            );
         }
     }
     let total = metric_value(&metrics, "wk_supervisor_start_seconds_sum", &[("daemon", "api"), ("phase", "total")]);
     let phases = ["exec", "init", "wait", "handshake"];
-    let sum: f64 =
-        phases.iter().map(|p| metric_value(&metrics, "wk_supervisor_start_seconds_sum", &[("daemon", "api"), ("phase", p)])).sum();
+    let sum: f64 = phases
+        .iter()
+        .map(|p| metric_value(&metrics, "wk_supervisor_start_seconds_sum", &[("daemon", "api"), ("phase", p)]))
+        .sum();
     assert!((total - sum).abs() < 1e-6 && total > 0.0, "the phases add up to the total: {total} {sum}");
     assert_eq!(metric_value(&metrics, "wk_supervisor_op_seconds_count", &[("op", "start"), ("result", "ok")]), 1.0);
-    for family in ["wk_supervisor_restarts_total", "wk_supervisor_instance_cpu_seconds_total", "wk_supervisor_events_dropped_total"] {
+    for family in [
+        "wk_supervisor_restarts_total",
+        "wk_supervisor_instance_cpu_seconds_total",
+        "wk_supervisor_events_dropped_total",
+    ] {
         assert_eq!(metrics.matches(&format!("# TYPE {family} counter\n")).count(), 1, "{family}");
     }
 }
@@ -60,10 +78,17 @@ async fn crash_is_counted_by_cause_and_backoff_is_exported() {
     assert_eq!(metric_value(&metrics, "wk_supervisor_restarts_total", &labels("signal")), 1.0);
     assert_eq!(metric_value(&metrics, "wk_supervisor_restarts_total", &labels("exit")), 0.0);
     assert_eq!(metric_value(&metrics, "wk_supervisor_crashes_total", &[("cause", "signal")]), 1.0);
-    assert_eq!(metric_value(&metrics, "wk_supervisor_stop_seconds_count", &[("daemon", "worker.user")]), 0.0, "nobody asked for it");
+    assert_eq!(
+        metric_value(&metrics, "wk_supervisor_stop_seconds_count", &[("daemon", "worker.user")]),
+        0.0,
+        "nobody asked for it"
+    );
     node.set_fault("worker.user@0", "exit=3");
     node.signal("worker.user@0", Signal::SIGKILL).await;
-    node.wait_for_instance("worker.user@0", "in a loop", |i| i.restarts > restarted.restarts + 3 && i.state() == State::Backoff).await;
+    node.wait_for_instance("worker.user@0", "in a loop", |i| {
+        i.restarts > restarted.restarts + 3 && i.state() == State::Backoff
+    })
+    .await;
     let metrics = scrape(&node).await;
     assert!(metric_value(&metrics, "wk_supervisor_restarts_total", &labels("exit")) >= 2.0);
     assert!(metric_value(&metrics, "wk_supervisor_instance_restarts", &[("instance", "worker.user@0")]) >= 4.0);
@@ -83,8 +108,8 @@ async fn crash_is_counted_by_cause_and_backoff_is_exported() {
 
 #[tokio::test]
 async fn operations_stops_and_kill_escalations_are_measured() {
-    let builder =
-        NodeBuilder::new("supervisor:\n  daemons:\n    worker.push: {stopTimeout: 300ms}").with_fault("worker.push@0", "ignore-term");
+    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    worker.push: {stopTimeout: 300ms}")
+        .with_fault("worker.push@0", "ignore-term");
     let mut node = builder.spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.wkctl_ok(&["restart", "api"]).await;
@@ -100,7 +125,11 @@ async fn operations_stops_and_kill_escalations_are_measured() {
     assert_eq!(metric_value(&metrics, "wk_supervisor_kill_escalations_total", &[("daemon", "worker.push")]), 1.0);
     assert_eq!(metric_value(&metrics, "wk_supervisor_signals_total", &[("signal", "kill")]), 1.0);
     assert!(metric_value(&metrics, "wk_supervisor_stop_seconds_sum", &[("daemon", "worker.push")]) >= 0.3);
-    assert_eq!(metric_value(&metrics, "wk_supervisor_restarts_total", &[("daemon", "worker.push"), ("cause", "signal")]), 0.0, "planned");
+    assert_eq!(
+        metric_value(&metrics, "wk_supervisor_restarts_total", &[("daemon", "worker.push"), ("cause", "signal")]),
+        0.0,
+        "planned"
+    );
     node.kill_and_respawn_supervisor().await;
     node.wait_for_status("ready", |s| s.overall == "ready" && s.instances.iter().all(|i| i.adopted)).await;
     assert_eq!(metric_value(&scrape(&node).await, "wk_supervisor_adopted_total", &[("instance", "supervisor")]), 8.0);
@@ -113,7 +142,9 @@ async fn liveness_rtt_and_misses_are_exported() {
     let old = node.instance("worker.channel@0").await;
     node.signal("worker.channel@0", Signal::SIGSTOP).await;
     node.wait_for_restart("worker.channel@0", old.generation).await;
-    assert!(metric_value(&scrape(&node).await, "wk_supervisor_health_misses_total", &[("daemon", "worker.channel")]) >= 1.0);
+    assert!(
+        metric_value(&scrape(&node).await, "wk_supervisor_health_misses_total", &[("daemon", "worker.channel")]) >= 1.0
+    );
     let checked = async {
         loop {
             let metrics = scrape(&node).await;

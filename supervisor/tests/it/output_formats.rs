@@ -36,7 +36,8 @@ async fn commands_time_out_on_sigstopped_supervisor() {
     let node = TestNode::start().await;
     let pid = node.status().await.supervisor_pid;
     node.suspend_supervisor();
-    let commands: [&[&str]; 6] = [&["status"], &["why", "api"], &["stop", "api"], &["reload"], &["events", "-f"], &["metrics"]];
+    let commands: [&[&str]; 6] =
+        [&["status"], &["why", "api"], &["stop", "api"], &["reload"], &["events", "-f"], &["metrics"]];
     let outputs = futures_util::future::join_all(commands.iter().map(|args| node.wkctl(args))).await;
     for (args, output) in commands.iter().zip(outputs) {
         let err = String::from_utf8_lossy(&output.stderr).into_owned();

@@ -7,11 +7,12 @@ use wk_proto::node::v1::State;
 
 use crate::harness::{FAULTS_DIR, NodeBuilder};
 
-/// With `orphans: kill`, the kernel sends the daemon SIGTERM when its supervisor dies. The next supervisor waits until it has exited before
-/// starting a new process, and counts no crash.
+/// With `orphans: kill`, the kernel sends the daemon SIGTERM when its supervisor dies. The next supervisor waits until
+/// it has exited before starting a new process, and counts no crash.
 #[tokio::test]
 async fn row_41_orphan_policy_kill_ends_daemon_with_supervisor() {
-    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {orphans: kill}").with_fault("worker.user@0", "drain=1500");
+    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {orphans: kill}")
+        .with_fault("worker.user@0", "drain=1500");
     let mut node = builder.spawn();
     let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.kill_and_respawn_supervisor().await;
@@ -29,16 +30,26 @@ async fn row_41_orphan_policy_kill_ends_daemon_with_supervisor() {
         .map(|(_, event_generation, event)| (event_generation, event))
         .collect();
     let position = |generation: &str, word: &str| {
-        events.iter().position(|(event_generation, event)| event_generation == generation && event.starts_with(word)).unwrap()
+        events
+            .iter()
+            .position(|(event_generation, event)| event_generation == generation && event.starts_with(word))
+            .unwrap()
     };
-    assert!(position("1", "term") < position("1", "end") && position("1", "end") < position("2", "spawn"), "{events:?}");
-    assert_eq!(events.iter().filter(|(_, event)| event == "term").count(), 1, "a second signal would cut the drain short: {events:?}");
+    assert!(
+        position("1", "term") < position("1", "end") && position("1", "end") < position("2", "spawn"),
+        "{events:?}"
+    );
+    assert_eq!(
+        events.iter().filter(|(_, event)| event == "term").count(),
+        1,
+        "a second signal would cut the drain short: {events:?}"
+    );
 }
 
 #[tokio::test]
 async fn row_11_unready_daemon_is_restarted_by_policy() {
-    let builder =
-        NodeBuilder::new("supervisor:\n  daemons:\n    api: {unreadyRestart: 300ms}").with_fault("api@0", "unready-after=200 once");
+    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    api: {unreadyRestart: 300ms}")
+        .with_fault("api@0", "unready-after=200 once");
     let node = builder.spawn();
     let restarted = node.wait_for_restart("api@0", 1).await;
     assert_eq!((restarted.generation, restarted.restarts), (2, 1), "{}", node.output());
@@ -79,7 +90,8 @@ async fn escalate_after_exits_with_101_on_crash_loop() {
 
 #[tokio::test]
 async fn max_restarts_and_never_stay_failed_until_restart() {
-    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    api: {maxRestarts: 2}\n    plugin-host: {restart: never}");
+    let builder =
+        NodeBuilder::new("supervisor:\n  daemons:\n    api: {maxRestarts: 2}\n    plugin-host: {restart: never}");
     let node = builder.with_fault("api@0", "exit-on-usr1=3").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.signal("plugin-host@0", Signal::SIGKILL).await;

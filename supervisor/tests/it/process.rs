@@ -45,15 +45,18 @@ impl Drop for TestCgroup {
 }
 
 async fn wait_for_grandchild(node: &TestNode) -> u32 {
-    node.wait_for_events("a grandchild", |events| events.iter().find_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse().ok()))
-        .await
+    node.wait_for_events("a grandchild", |events| {
+        events.iter().find_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse().ok())
+    })
+    .await
 }
 
 fn read_proc(pid: u32, file: &str) -> String {
     std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default()
 }
 
-/// Kills a daemon that has started a process in another session. This process must be dead before the next generation starts.
+/// Kills a daemon that has started a process in another session. This process must be dead before the next generation
+/// starts.
 async fn assert_grandchild_is_killed(builder: NodeBuilder) -> TestNode {
     let node = builder.with_fault("worker.push@0", "grandchild-session once").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
@@ -111,7 +114,8 @@ async fn row_24_cgroup_is_emptied_by_successor_and_reap() {
     node.wait_for_pid_exit(grandchild).await;
     node.wait_for_output("ended what was left in the control group of worker.push@0").await;
     let next_grandchild = node.wait_for_events("the next one", |events| {
-        let new_generation_events = events.iter().filter(|(_, generation, _)| *generation == restarted.generation.to_string());
+        let new_generation_events =
+            events.iter().filter(|(_, generation, _)| *generation == restarted.generation.to_string());
         new_generation_events.filter_map(|(_, _, event)| event.strip_prefix("grandchild ")?.parse::<u32>().ok()).next()
     });
     let next_grandchild = next_grandchild.await;
@@ -128,7 +132,8 @@ async fn row_24_cgroup_is_emptied_by_successor_and_reap() {
 /// Processes that a daemon has started are ended when the node stops.
 #[tokio::test]
 async fn row_24_stop_kills_grandchildren() {
-    let mut node = NodeBuilder::new("").with_fault("api@0", "grandchild-session").with_fault("cluster@0", "grandchild").spawn();
+    let mut node =
+        NodeBuilder::new("").with_fault("api@0", "grandchild-session").with_fault("cluster@0", "grandchild").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.signal_supervisor(Signal::SIGTERM);
     assert_eq!(node.wait_for_exit().await.code(), Some(0), "{}", node.output());
@@ -143,16 +148,21 @@ async fn row_19_daemonizing_process_is_refused() {
     node.wait_for_pid_exit(wait_for_grandchild(&node).await).await;
 }
 
-/// Orphans become children of the supervisor, which reaps them. Reaping them must not discard the exit status of a daemon.
+/// Orphans become children of the supervisor, which reaps them. Reaping them must not discard the exit status of a
+/// daemon.
 #[tokio::test]
 async fn row_38_unknown_zombies_are_reaped() {
-    let node = NodeBuilder::new("").with_fault("worker.user@0", "orphan exit-on-usr1=42 once").with_fault("api@0", "orphan").spawn();
+    let node = NodeBuilder::new("")
+        .with_fault("worker.user@0", "orphan exit-on-usr1=42 once")
+        .with_fault("api@0", "orphan")
+        .spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let supervisor = node.status().await.supervisor_pid;
     let orphan_count = |s: &wk_proto::supervisor::v1::Snapshot| {
         let tasks = std::fs::read_dir(format!("/proc/{supervisor}/task")).unwrap().flatten();
         let lists = tasks.map(|t| std::fs::read_to_string(t.path().join("children")).unwrap_or_default());
-        let pids: Vec<u32> = lists.flat_map(|l| l.split_whitespace().map(|n| n.parse().unwrap()).collect::<Vec<u32>>()).collect();
+        let pids: Vec<u32> =
+            lists.flat_map(|l| l.split_whitespace().map(|n| n.parse().unwrap()).collect::<Vec<u32>>()).collect();
         pids.into_iter().filter(|pid| s.instances.iter().all(|i| i.pid != *pid)).count()
     };
     let poll = async {
@@ -172,13 +182,15 @@ async fn daemons_get_oom_score_limits_and_no_new_privs() {
     let text = "supervisor:\n  daemons:\n    worker:\n      user:\n        filesMax: 300";
     let node = NodeBuilder::new(text).spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
-    for (name, score) in [("cluster@0", "0"), ("gateway@0", "200"), ("worker.user@0", "500"), ("plugin-host@0", "900")] {
+    for (name, score) in [("cluster@0", "0"), ("gateway@0", "200"), ("worker.user@0", "500"), ("plugin-host@0", "900")]
+    {
         let pid = node.instance(name).await.pid;
         assert_eq!(read_proc(pid, "oom_score_adj").trim(), score, "{name}");
         assert!(read_proc(pid, "status").contains("NoNewPrivs:\t1"), "{name}");
     }
     let limits = read_proc(node.instance("worker.user@0").await.pid, "limits");
-    let files: Vec<&str> = limits.lines().find(|l| l.starts_with("Max open files")).unwrap().split_whitespace().collect();
+    let files: Vec<&str> =
+        limits.lines().find(|l| l.starts_with("Max open files")).unwrap().split_whitespace().collect();
     assert_eq!(files[3..5], ["300", "300"]);
 }
 
@@ -201,7 +213,8 @@ async fn row_29_low_fd_limit_refuses_scale_but_allows_restart() {
     node.wait_for_restart("gateway@0", old.generation).await;
 }
 
-/// Paths that a gateway and a cluster daemon try to write: the store, the configuration, and the quarantine for items that crashed a daemon.
+/// Paths that a gateway and a cluster daemon try to write: the store, the configuration, and the quarantine for items
+/// that crashed a daemon.
 const WRITE_TARGETS: [&str; 3] = ["data/cluster/x", "wukongim.yaml", "data/quarantine/x"];
 
 /// Returns which of [`WRITE_TARGETS`] an instance could write.
@@ -216,7 +229,10 @@ async fn probe_writes(extra_config: &str) -> impl Fn(&str) -> [Option<bool>; 3] 
     let events = node.events();
     move |instance| {
         let result_for = |prefixes: &String| {
-            events.iter().filter(|(name, _, _)| name == instance).find_map(|(_, _, event)| event.strip_prefix(prefixes.as_str()))
+            events
+                .iter()
+                .filter(|(name, _, _)| name == instance)
+                .find_map(|(_, _, event)| event.strip_prefix(prefixes.as_str()))
         };
         prefixes.each_ref().map(|prefixes| result_for(prefixes).map(|result| result == "done"))
     }

@@ -69,7 +69,12 @@ async fn row_52_reexec_refuses_no_connection() {
         assert!(text.contains("goes on"), "{text}");
         assert_ne!(exec_id(&node).await, old_exec_id);
         let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
-        assert_eq!((incarnations(&status), status.supervisor_pid), (incarnations(&before), before.supervisor_pid), "{}", node.output());
+        assert_eq!(
+            (incarnations(&status), status.supervisor_pid),
+            (incarnations(&before), before.supervisor_pid),
+            "{}",
+            node.output()
+        );
         assert_eq!((status.epoch, &status.addresses, status.admitted), (before.epoch, &before.addresses, true));
         assert!(status.instances.iter().all(|i| !i.adopted), "still the parent");
     }
@@ -107,7 +112,9 @@ async fn row_52_bad_binary_leaves_old_supervisor_running() {
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let before = node.status().await;
     let old_exec_id = exec_id(&node).await;
-    for (text, expected) in [("#!/bin/sh\necho no such state >&2; exit 3\n", "no such state"), ("no program", "does not start")] {
+    for (text, expected) in
+        [("#!/bin/sh\necho no such state >&2; exit 3\n", "no such state"), ("no program", "does not start")]
+    {
         let staged = path.with_extension("new");
         std::fs::write(&staged, text).unwrap();
         std::fs::set_permissions(&staged, std::fs::Permissions::from_mode(0o755)).unwrap();

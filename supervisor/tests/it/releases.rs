@@ -31,7 +31,9 @@ fn deploy(dir: &Path, release: &str) {
 /// Command that runs the supervisor as `program`, without `WK_BIN_DIR`.
 fn command_for_program(dir: &Path, program: impl AsRef<Path>) -> Command {
     let (base_command, mut launch) = (supervisor_command(dir), Command::new(program.as_ref()));
-    launch.args(base_command.as_std().get_args()).envs(base_command.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));
+    launch
+        .args(base_command.as_std().get_args())
+        .envs(base_command.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));
     launch.env_remove("WK_BIN_DIR").kill_on_drop(true);
     launch
 }
@@ -61,7 +63,8 @@ async fn assert_upgrades(node: &TestNode) {
     node.wkctl_ok(&["roll", "--min-ready", "1ms"]).await;
     node.wkctl_ok(&["reexec"]).await;
     let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
-    let releases: BTreeSet<String> = status.instances.iter().map(|i| i.pid).chain([status.supervisor_pid]).map(release_of).collect();
+    let releases: BTreeSet<String> =
+        status.instances.iter().map(|i| i.pid).chain([status.supervisor_pid]).map(release_of).collect();
     assert_eq!(releases, BTreeSet::from(["r2".to_owned()]));
     // The new supervisor follows the link too.
     deploy(node.dir(), "r3");

@@ -1,4 +1,5 @@
-//! Tests what happens when the machine has no more processes or descriptors. The test changes the limits of the running supervisor.
+//! Tests what happens when the machine has no more processes or descriptors. The test changes the limits of the running
+//! supervisor.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests: a failure here is a failure of the test")]
 
@@ -43,14 +44,18 @@ fn spawn_as_unused_uid(builder: NodeBuilder) -> TestNode {
     let (supervisor, child) = (builder.path().join("bin/wksupervisor"), builder.path().join("bin/wk-fault-child"));
     copy_program(env!("CARGO_BIN_EXE_wksupervisor"), &supervisor);
     copy_program(std::fs::read_link(builder.path().join("bin/wk-api")).unwrap(), &child);
-    for entry in std::fs::read_dir(builder.path().join("bin")).unwrap().flatten().filter(|e| e.file_type().unwrap().is_symlink()) {
+    for entry in
+        std::fs::read_dir(builder.path().join("bin")).unwrap().flatten().filter(|e| e.file_type().unwrap().is_symlink())
+    {
         std::fs::remove_file(entry.path()).unwrap();
         std::os::unix::fs::symlink(&child, entry.path()).unwrap();
     }
     chown_tree(builder.path());
     builder.spawn_with(|base_command| {
         let mut command = Command::new(supervisor);
-        command.args(base_command.as_std().get_args()).envs(base_command.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));
+        command
+            .args(base_command.as_std().get_args())
+            .envs(base_command.as_std().get_envs().filter_map(|(k, v)| Some((k, v?))));
         command.uid(UNUSED_UID).gid(UNUSED_UID).kill_on_drop(true);
         command
     })
@@ -77,15 +82,21 @@ async fn row_30_failed_fork_is_retried_without_side_effects() {
     let before = node.wait_for_status("ready", |s| s.overall == "ready").await;
     set_soft_limit(before.supervisor_pid, PROCESSES, Some(1));
     node.signal("worker.user@0", Signal::SIGKILL).await;
-    let spawn_failed = |i: &InstanceStatus| i.crash_loop && i.state() == State::Backoff && i.why.contains("spawn:EAGAIN");
-    let backing_off = node.wait_for_instance("worker.user@0", "refused by the kernel again and again", spawn_failed).await;
+    let spawn_failed =
+        |i: &InstanceStatus| i.crash_loop && i.state() == State::Backoff && i.why.contains("spawn:EAGAIN");
+    let backing_off =
+        node.wait_for_instance("worker.user@0", "refused by the kernel again and again", spawn_failed).await;
     assert!(backing_off.why.contains("RLIMIT_NPROC") && backing_off.why.contains("next try in"), "{}", backing_off.why);
     // Reading events and reloading normally use a new thread. They must succeed although no thread can be started.
     let events = node.wkctl_ok(&["events"]).await;
     assert!(events.contains("spawn:EAGAIN") && events.contains("RLIMIT_NPROC"), "{events}");
     node.signal_supervisor(Signal::SIGHUP);
     node.wait_for_output("reload: no key differs").await;
-    assert_eq!(pids(&node.status().await, &["worker.user@0"]), pids(&before, &["worker.user@0"]), "somebody else was disturbed");
+    assert_eq!(
+        pids(&node.status().await, &["worker.user@0"]),
+        pids(&before, &["worker.user@0"]),
+        "somebody else was disturbed"
+    );
     set_soft_limit(before.supervisor_pid, PROCESSES, None);
     let after = node.wait_for_status("ready again", |s| s.overall == "ready").await;
     assert_eq!(pids(&after, &["worker.user@0"]), pids(&before, &["worker.user@0"]));
@@ -100,7 +111,12 @@ impl StatusWatch {
         Self(SupervisorClient::new(channel).watch_status(StatusRequest::default()).await.unwrap().into_inner())
     }
 
-    async fn wait_until(&mut self, node: &TestNode, description: &str, predicate: impl Fn(&Snapshot) -> bool) -> Snapshot {
+    async fn wait_until(
+        &mut self,
+        node: &TestNode,
+        description: &str,
+        predicate: impl Fn(&Snapshot) -> bool,
+    ) -> Snapshot {
         let poll = async {
             loop {
                 let snapshot = self.0.message().await.unwrap().expect("the supervisor lives");
@@ -128,8 +144,8 @@ fn failed_accepts(node: &TestNode) -> usize {
     std::fs::read_to_string(node.dir().join("logs/supervisor.log")).unwrap().matches("accept failed").count()
 }
 
-/// Uses up all free descriptors with connections. The reserved descriptors must be enough to replace dead daemons, even daemons with public
-/// listeners.
+/// Uses up all free descriptors with connections. The reserved descriptors must be enough to replace dead daemons, even
+/// daemons with public listeners.
 async fn assert_restarts_at_fd_limit(killed: &[&str]) {
     let node = TestNode::start().await;
     let mut watch = StatusWatch::open(&node).await;
@@ -149,7 +165,8 @@ async fn assert_restarts_at_fd_limit(killed: &[&str]) {
     node.suspend_supervisor();
     killed.iter().for_each(|name| signal_instance(&before, name, Signal::SIGKILL));
     node.signal_supervisor(Signal::SIGCONT);
-    let all_restarted = |s: &Snapshot| s.overall == "ready" && killed.iter().all(|name| instance(s, name).generation > 1);
+    let all_restarted =
+        |s: &Snapshot| s.overall == "ready" && killed.iter().all(|name| instance(s, name).generation > 1);
     let after = watch.wait_until(&node, "replaced", all_restarted).await;
     assert_eq!(pids(&after, killed), pids(&before, killed));
     let log = std::fs::read_to_string(node.dir().join("logs/supervisor.log")).unwrap();
@@ -167,8 +184,8 @@ async fn row_29_restarts_several_daemons_at_fd_limit() {
     assert_restarts_at_fd_limit(&["gateway@0", "api@0", "worker.user@0"]).await;
 }
 
-/// The supervisor cannot open anything. It still watches live processes, waits to restart dead ones, and does not waste CPU time on new
-/// connections.
+/// The supervisor cannot open anything. It still watches live processes, waits to restart dead ones, and does not waste
+/// CPU time on new connections.
 #[tokio::test]
 async fn row_29_keeps_supervising_without_fds() {
     let node = TestNode::start().await;
@@ -180,7 +197,9 @@ async fn row_29_keeps_supervising_without_fds() {
     let killed = ["plugin-host@0", "worker.user@0"];
     for name in killed {
         signal_instance(&before, name, Signal::SIGKILL);
-        let spawn_failed = |s: &Snapshot| instance(s, name).state() == State::Backoff && instance(s, name).why.contains("spawn:EMFILE");
+        let spawn_failed = |s: &Snapshot| {
+            instance(s, name).state() == State::Backoff && instance(s, name).why.contains("spawn:EMFILE")
+        };
         let status = watch.wait_until(&node, "refused by the kernel", spawn_failed).await;
         assert!(instance(&status, name).why.contains("RLIMIT_NOFILE"), "{}", instance(&status, name).why);
     }

@@ -15,7 +15,11 @@ use crate::harness::{TestNode, WAIT_TIMEOUT, signal_instance};
 /// Restores a small backup, without naming the runtime folder. Returns the exit code and the error message.
 async fn restore(node: &TestNode, option: &str, path: &Path) -> (Option<i32>, String) {
     let backup = node.dir().join("node.tar");
-    let manifest = Manifest { format: FORMAT_VERSION, files: vec![FileEntry::new("cluster/data/CURRENT", 1)], ..Manifest::default() };
+    let manifest = Manifest {
+        format: FORMAT_VERSION,
+        files: vec![FileEntry::new("cluster/data/CURRENT", 1)],
+        ..Manifest::default()
+    };
     let mut writer = Writer::new(fs::File::create(&backup).unwrap(), manifest).unwrap();
     writer.write_file(&b"x"[..]).unwrap();
     writer.finish().unwrap();
@@ -36,7 +40,11 @@ async fn restore_is_refused_for_running_node_with_moved_data() {
         assert!(code == Some(75) && text.contains("stop --supervisor"), "{option}: {code:?} {text}");
     }
     assert!(!data.join("cluster").exists());
-    assert_eq!(restore(&node, "--data", &node.dir().join("other")).await.0, Some(0), "another node may have the same id");
+    assert_eq!(
+        restore(&node, "--data", &node.dir().join("other")).await.0,
+        Some(0),
+        "another node may have the same id"
+    );
     node.wkctl_ok(&["stop"]).await;
     assert_eq!(restore(&node, "--config", &config).await.0, Some(75), "the supervisor still runs");
     node.wkctl_ok(&["stop", "--supervisor"]).await;
@@ -58,5 +66,9 @@ async fn restore_is_refused_while_orphaned_daemons_run() {
         signal_instance(&status, &instance.name, Signal::SIGKILL);
         node.wait_for_pid_exit(instance.pid).await;
     }
-    assert_eq!(restore(&node, "--config", &config).await, (Some(0), String::new()), "sockets that were left behind do not count");
+    assert_eq!(
+        restore(&node, "--config", &config).await,
+        (Some(0), String::new()),
+        "sockets that were left behind do not count"
+    );
 }

@@ -28,7 +28,12 @@ async fn surge_roll_keeps_capacity_and_removes_extra_slot() {
     assert!(plan.contains("add worker.channel@2") && plan.contains("drain worker.channel@2"), "{plan}");
     assert_eq!(channel_generations(&node.status().await), [1, 1], "a dry run changes nothing");
     let text = node.wkctl_ok(&ROLL_ARGS).await;
-    let order = ["adds worker.channel@2 for the time", "worker.channel@2   proved, takes its share", "proved (1 of 2)", "proved (2 of 2)"];
+    let order = [
+        "adds worker.channel@2 for the time",
+        "worker.channel@2   proved, takes its share",
+        "proved (1 of 2)",
+        "proved (2 of 2)",
+    ];
     let positions: Vec<Option<usize>> = order.iter().map(|part| text.find(part)).collect();
     assert!(positions.iter().all(Option::is_some) && positions.is_sorted(), "{positions:?}\n{text}");
     assert!(text.ends_with("rolled 2\n"), "{text}");
@@ -49,12 +54,16 @@ async fn failed_surge_slot_aborts_roll_before_replacing() {
     let output = node.wkctl(&ROLL_ARGS).await;
     let err = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(8), "{output:?}");
-    assert!(err.contains("worker.channel@2 failed: exit 3") && err.contains("the added worker.channel@2 is removed"), "{err}");
+    assert!(
+        err.contains("worker.channel@2 failed: exit 3") && err.contains("the added worker.channel@2 is removed"),
+        "{err}"
+    );
     assert!(String::from_utf8_lossy(&output.stdout).contains("| bad version"), "{output:?}");
     let status = node.wait_for_status("as before", |s| channel_generations(s).len() == 2).await;
     assert_eq!(channel_generations(&status), [1, 1]);
     node.set_fault("worker.channel@2", "");
-    let resume_command = err.split("to go on: wkctl ").nth(1).and_then(|rest| rest.split(';').next()).expect("a command to go on");
+    let resume_command =
+        err.split("to go on: wkctl ").nth(1).and_then(|rest| rest.split(';').next()).expect("a command to go on");
     let text = node.wkctl_ok(&resume_command.split(' ').chain(["--min-ready", "100ms"]).collect::<Vec<_>>()).await;
     assert!(text.ends_with("rolled 2\n"), "{text}");
 }
@@ -63,7 +72,8 @@ async fn failed_surge_slot_aborts_roll_before_replacing() {
 async fn surge_slot_is_removed_after_takeover() {
     let mut node = start_with_two_slots().await;
     let channel = wk_rpc::dial(node.runtime().join("control.sock")).await.unwrap();
-    let request = pb::OpRequest { names: vec!["worker.channel".into()], surge: 1, min_ready_ms: 600_000, ..Default::default() };
+    let request =
+        pb::OpRequest { names: vec!["worker.channel".into()], surge: 1, min_ready_ms: 600_000, ..Default::default() };
     let roll = SupervisorClient::new(channel).roll(request).await.unwrap();
     node.wait_for_instance("worker.channel@2", "added", |i| i.state() == State::Ready).await;
     let before = node.instance("worker.channel@0").await.pid;

@@ -20,7 +20,9 @@ async fn signed_number_adds_or_removes_workers() {
         node.wkctl_ok(&["scale", "worker.push=+1", "--key", "once"]).await;
         assert_eq!(push_worker_count(&node).await, 4, "a repeated command adds no second worker");
     }
-    for (argument, code) in [("worker.push=-4", 64), ("worker.push=-9", 64), ("worker.push=+61", 64), ("api=+1", 64), ("push=+1", 4)] {
+    for (argument, code) in
+        [("worker.push=-4", 64), ("worker.push=-9", 64), ("worker.push=+61", 64), ("api=+1", 64), ("push=+1", 4)]
+    {
         node.wkctl_expect_code(&["scale", argument], code).await;
     }
     assert_eq!(push_worker_count(&node).await, 4);

@@ -6,7 +6,8 @@ use wk_proto::node::v1::State;
 
 use crate::harness::{FAULTS_DIR, NodeBuilder, TestNode, edit_config, run_until_exit};
 
-const ALL_INSTANCES: [&str; 7] = ["api@0", "cluster@0", "gateway@0", "plugin-host@0", "worker.channel@0", "worker.push@0", "worker.user@0"];
+const ALL_INSTANCES: [&str; 7] =
+    ["api@0", "cluster@0", "gateway@0", "plugin-host@0", "worker.channel@0", "worker.push@0", "worker.user@0"];
 
 #[tokio::test]
 async fn starts_in_order_and_admits_last() {
@@ -26,16 +27,25 @@ async fn starts_in_order_and_admits_last() {
             node.events()
         );
     }
-    let first_position = |prefix: &str| node.events().iter().position(|(_, _, event)| event.starts_with(prefix)).unwrap();
+    let first_position =
+        |prefix: &str| node.events().iter().position(|(_, _, event)| event.starts_with(prefix)).unwrap();
     let spawned = node.events().iter().take_while(|(_, _, event)| event.starts_with("spawn")).count();
     assert!(first_position("spawn") < first_position("activate"));
     assert!(spawned >= 1, "{:?}", node.events());
     let status = node.status().await;
-    assert_eq!(status.instances.iter().map(|instance| instance.name.as_str()).collect::<BTreeSet<_>>(), BTreeSet::from(ALL_INSTANCES));
+    assert_eq!(
+        status.instances.iter().map(|instance| instance.name.as_str()).collect::<BTreeSet<_>>(),
+        BTreeSet::from(ALL_INSTANCES)
+    );
     assert!(status.admitted && status.epoch == 1);
     let kinds: Vec<&str> = status.addresses.iter().filter_map(|a| a.split(' ').next()).collect();
     assert_eq!(kinds, ["tcp", "ws", "api", "manager", "demo"]);
-    let fds = node.events().into_iter().find(|(instance, _, event)| instance == "gateway@0" && event.starts_with("spawn")).unwrap().2;
+    let fds = node
+        .events()
+        .into_iter()
+        .find(|(instance, _, event)| instance == "gateway@0" && event.starts_with("spawn"))
+        .unwrap()
+        .2;
     assert!(fds.ends_with("config:health:lock:link:tcp:ws"), "{fds}");
 }
 
@@ -76,8 +86,14 @@ async fn reports_all_missing_binaries_without_retrying() {
     std::fs::remove_file(builder.path().join("bin/wk-api")).unwrap();
     let (code, text) = run_until_exit(&builder).await.unwrap();
     assert_eq!(code, 100, "{text}");
-    assert!(text.lines().last().is_some_and(|l| l.contains("gateway@0 failed") && l.contains("api@0 failed")), "{text}");
-    assert!(text.contains("gateway@0 failed: cannot execute") && text.contains("bin/wk-gateway: No such file"), "{text}");
+    assert!(
+        text.lines().last().is_some_and(|l| l.contains("gateway@0 failed") && l.contains("api@0 failed")),
+        "{text}"
+    );
+    assert!(
+        text.contains("gateway@0 failed: cannot execute") && text.contains("bin/wk-gateway: No such file"),
+        "{text}"
+    );
     let events = std::fs::read_to_string(builder.path().join(FAULTS_DIR).join("events")).unwrap_or_default();
     assert!(!events.contains("cluster@0 2 spawn"), "{events}");
 }
@@ -90,11 +106,15 @@ async fn full_disk_fails_start_before_any_spawn() {
     std::fs::create_dir_all(&folder).unwrap();
     std::os::unix::fs::symlink("/dev/full", folder.join("epoch.new")).unwrap();
     let (code, text) = run_until_exit(&builder).await.unwrap();
-    assert!(code != 0 && text.contains("supervisor/epoch") && text.contains("No space left on device"), "{code}: {text}");
+    assert!(
+        code != 0 && text.contains("supervisor/epoch") && text.contains("No space left on device"),
+        "{code}: {text}"
+    );
     assert!(!builder.path().join(FAULTS_DIR).join("events").exists(), "{text}");
 }
 
-/// Daemons do not get the new node table until its epoch is saved. The operator sees the new instance and the reason at once.
+/// Daemons do not get the new node table until its epoch is saved. The operator sees the new instance and the reason at
+/// once.
 #[tokio::test]
 async fn full_disk_delays_only_the_node_table() {
     let node = TestNode::start().await;
@@ -115,8 +135,8 @@ async fn full_disk_delays_only_the_node_table() {
 /// Catalogue row 9.
 #[tokio::test]
 async fn rolls_back_when_daemon_never_becomes_ready() {
-    let builder =
-        NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {startTimeout: 1s}").with_fault("worker.user@0", "never-ready");
+    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {startTimeout: 1s}")
+        .with_fault("worker.user@0", "never-ready");
     let (code, text) = run_until_exit(&builder).await.unwrap();
     assert_eq!(code, 100, "{text}");
     assert!(text.contains("worker.user@0 failed: not ready before the start timeout"), "{text}");
@@ -149,7 +169,10 @@ async fn reload_restarts_daemons_of_a_waiting_start() {
     let output = node.wkctl_ok(&["reload", "--apply"]).await;
     assert!(output.contains("were still starting and restart with it"), "{output}");
     let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
-    assert!(status.instances.iter().all(|i| i.generation == 2 && i.restarts == 0 && i.pending_restart.is_empty()), "{status:?}");
+    assert!(
+        status.instances.iter().all(|i| i.generation == 2 && i.restarts == 0 && i.pending_restart.is_empty()),
+        "{status:?}"
+    );
     // A waiting start ends as soon as the node is stopped.
     node.set_fault("cluster@0", "waits=waits_for_node_2");
     node.wkctl_ok(&["stop"]).await;
@@ -195,11 +218,16 @@ async fn port_in_use_error_names_the_holder() {
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let builder = NodeBuilder::new("");
     let file = builder.path().join("wukongim.yaml");
-    let text = std::fs::read_to_string(&file).unwrap().replace("tcp://127.0.0.1:0", &format!("tcp://{}", occupied.local_addr().unwrap()));
+    let text = std::fs::read_to_string(&file)
+        .unwrap()
+        .replace("tcp://127.0.0.1:0", &format!("tcp://{}", occupied.local_addr().unwrap()));
     std::fs::write(&file, text).unwrap();
     let (code, text) = run_until_exit(&builder).await.unwrap();
     assert_eq!(code, 100, "{text}");
-    assert!(text.contains("gateway: addr = 127.0.0.1:") && text.contains(&format!("held by pid {}", std::process::id())), "{text}");
+    assert!(
+        text.contains("gateway: addr = 127.0.0.1:") && text.contains(&format!("held by pid {}", std::process::id())),
+        "{text}"
+    );
 }
 
 /// Catalogue row 17: another process answers on the health socket.

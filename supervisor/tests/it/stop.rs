@@ -12,7 +12,11 @@ async fn stops_in_reverse_order_and_can_start_again() {
     let table = node.wkctl_ok(&["stop"]).await;
     assert!(table.contains("clean 7 · forced 0 · gone 0 · lost 0"), "{table}");
     for pair in STOP_ORDER.windows(2) {
-        assert!(node.wait_for_event(pair[0], "end").await < node.wait_for_event(pair[1], "term").await, "{pair:?}: {:?}", node.events());
+        assert!(
+            node.wait_for_event(pair[0], "end").await < node.wait_for_event(pair[1], "term").await,
+            "{pair:?}: {:?}",
+            node.events()
+        );
     }
     assert!(node.wait_for_event("gateway@0", "quiesce").await < node.wait_for_event("plugin-host@0", "term").await);
     assert!(node.processes().is_empty(), "{:?}", node.processes());
@@ -43,8 +47,8 @@ async fn row_57_sigterm_drains_and_exits_with_zero() {
 #[tokio::test]
 async fn row_58_second_signal_shortens_stop_deadlines() {
     // This deadline is longer than the test waits.
-    let builder =
-        NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {stopTimeout: 10m}").with_fault("worker.user@0", "ignore-term");
+    let builder = NodeBuilder::new("supervisor:\n  daemons:\n    worker.user: {stopTimeout: 10m}")
+        .with_fault("worker.user@0", "ignore-term");
     let mut node = builder.spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     node.signal_supervisor(Signal::SIGINT);
@@ -55,11 +59,15 @@ async fn row_58_second_signal_shortens_stop_deadlines() {
     assert!(node.processes().is_empty());
 }
 
-/// Five daemons ignore SIGTERM. After a second signal, each would still take one second to stop. The third signal kills them at once.
+/// Five daemons ignore SIGTERM. After a second signal, each would still take one second to stop. The third signal kills
+/// them at once.
 #[tokio::test]
 async fn row_58_third_signal_kills() {
     let ignore_sigterm = ["cluster@0", "gateway@0", "api@0", "worker.user@0", "plugin-host@0"];
-    let mut node = ignore_sigterm.iter().fold(NodeBuilder::new(""), |builder, name| builder.with_fault(name, "ignore-term")).spawn();
+    let mut node = ignore_sigterm
+        .iter()
+        .fold(NodeBuilder::new(""), |builder, name| builder.with_fault(name, "ignore-term"))
+        .spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     // Signals of the same kind are not queued, so wait until each one was handled.
     for expected in ["stopping: signal again for deadlines of 1 s", "stopping fast: signal again to kill"] {

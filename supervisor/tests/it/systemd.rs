@@ -119,7 +119,8 @@ async fn refused_reload_fails_and_shows_in_status() {
     let pid = node.wait_for_status("ready", |s| s.overall == "ready").await.supervisor_pid.to_string();
     let unit = include_str!("../../../systemd/wukongim.service").replace("$MAINPID", &pid);
     let args = unit.lines().find_map(|line| line.strip_prefix("ExecReload=/usr/bin/wkctl ")).unwrap();
-    let reload = async || Command::new(env!("CARGO_BIN_EXE_wkctl")).args(args.split(' ')).output().await.unwrap().status.code();
+    let reload =
+        async || Command::new(env!("CARGO_BIN_EXE_wkctl")).args(args.split(' ')).output().await.unwrap().status.code();
     edit_config(&node, "push: 1", "push: many");
     node.wkctl_expect_code(&["reload", "--dry-run"], 78).await;
     assert_eq!(node.status().await.config_refused, "", "a dry run changes nothing");
@@ -150,7 +151,11 @@ async fn notifications_are_retried_when_queue_is_full() {
     });
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let messages = recv_until(&systemd, "READY=1");
-    assert_eq!(messages.iter().filter(|m| m.contains("FDSTORE=1") && m.contains("FDNAME=p.")).count(), 7, "{messages:?}");
+    assert_eq!(
+        messages.iter().filter(|m| m.contains("FDSTORE=1") && m.contains("FDNAME=p.")).count(),
+        7,
+        "{messages:?}"
+    );
 }
 
 #[tokio::test]
@@ -185,7 +190,12 @@ async fn reap_kills_daemons_after_stop_but_not_after_crash() {
 
 async fn reap(node: &TestNode, result: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_wksupervisor"));
-    command.arg("reap").arg("--config").arg(node.dir().join("wukongim.yaml")).arg("--runtime").arg(node.dir().join("r"));
+    command
+        .arg("reap")
+        .arg("--config")
+        .arg(node.dir().join("wukongim.yaml"))
+        .arg("--runtime")
+        .arg(node.dir().join("r"));
     let run = command.env("SERVICE_RESULT", result).stdin(Stdio::null()).output();
     tokio::time::timeout(WAIT_TIMEOUT, run).await.unwrap().unwrap()
 }

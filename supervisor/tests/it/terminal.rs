@@ -42,7 +42,8 @@ struct PtySession {
 impl PtySession {
     fn spawn(node: &TestNode, args: &[&str]) -> Self {
         let (mut master, mut slave) = open_pty();
-        tcsetwinsize(&master, Winsize { ws_row: ROWS.get(), ws_col: COLUMNS.get(), ws_xpixel: 0, ws_ypixel: 0 }).unwrap();
+        tcsetwinsize(&master, Winsize { ws_row: ROWS.get(), ws_col: COLUMNS.get(), ws_xpixel: 0, ws_ypixel: 0 })
+            .unwrap();
         slave.write_all(b"$ wkctl\n").unwrap();
         let mut command = Command::new(env!("CARGO_BIN_EXE_wkctl"));
         command
@@ -72,8 +73,12 @@ impl PtySession {
     /// Whether the terminal has its old text, its cursor, and line input with echo.
     fn is_restored(&self) -> bool {
         let screen = self.parser.screen();
-        let has_modes = tcgetattr(&self.master_input).unwrap().local_modes.contains(LocalModes::ICANON | LocalModes::ECHO);
-        has_modes && !screen.alternate_screen() && !screen.hide_cursor() && self.lines().first().is_some_and(|line| line == "$ wkctl")
+        let has_modes =
+            tcgetattr(&self.master_input).unwrap().local_modes.contains(LocalModes::ICANON | LocalModes::ECHO);
+        has_modes
+            && !screen.alternate_screen()
+            && !screen.hide_cursor()
+            && self.lines().first().is_some_and(|line| line == "$ wkctl")
     }
 
     /// Rows of the terminal, without the empty ones at its end.
@@ -87,7 +92,9 @@ impl PtySession {
 
     /// True when the row of this daemon has this state after the name.
     fn shows_state(&self, daemon: &str, state: &str) -> bool {
-        self.lines().iter().any(|line| line.split_whitespace().take(2).map(|word| word.trim_end_matches("@0")).eq([daemon, state]))
+        self.lines()
+            .iter()
+            .any(|line| line.split_whitespace().take(2).map(|word| word.trim_end_matches("@0")).eq([daemon, state]))
     }
 
     /// Reads output until `predicate` is true for the screen.
@@ -119,7 +126,9 @@ async fn progress_line_names_the_blocking_instance() {
     let mut session = PtySession::spawn(&node, &["restart", "worker"]);
     let mut frames = BTreeSet::new();
     let has_three_frames = |pty: &PtySession| {
-        frames.extend(pty.lines_with("waiting for worker.user@0 starting").into_iter().filter(|l| !l.contains("worker.push@0")));
+        frames.extend(
+            pty.lines_with("waiting for worker.user@0 starting").into_iter().filter(|l| !l.contains("worker.push@0")),
+        );
         frames.len() >= 3
     };
     session.wait_until("the slow instance, in three updates", has_three_frames).await;
@@ -184,10 +193,13 @@ async fn views_show_clients_and_message_rates() {
     let node = NodeBuilder::new("").with_fault("gateway@0", "clients=1234").spawn();
     node.wait_for_status("ready", |s| s.overall == "ready").await;
     let has_rate = |line: &str| {
-        line.split_once("clients 1,234   messages/s: ").is_some_and(|(_, rate)| rate.starts_with(|c| ('1'..='9').contains(&c)))
+        line.split_once("clients 1,234   messages/s: ")
+            .is_some_and(|(_, rate)| rate.starts_with(|c| ('1'..='9').contains(&c)))
     };
     for args in [&["top"][..], &["status", "--watch"]] {
-        PtySession::spawn(&node, args).wait_until("the traffic", |pty| pty.lines().iter().any(|line| has_rate(line))).await;
+        PtySession::spawn(&node, args)
+            .wait_until("the traffic", |pty| pty.lines().iter().any(|line| has_rate(line)))
+            .await;
     }
     node.wkctl_until_contains(&["status"], &["clients 1,234   messages/s: "]).await;
 }

@@ -1,4 +1,5 @@
-// What the backend of an application does for its clients. Here it is a few routes of the demo, each for the people of this session only.
+// What the backend of an application does for its clients. Here it is a few routes of the demo, each for the people of
+// this session only.
 
 /** What a visitor orders now is done by then, or never. The server itself gives up after 2 s. Unit: ms. */
 const NOW_WITHIN = 4000;

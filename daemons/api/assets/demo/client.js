@@ -1,4 +1,5 @@
-// A client of the server: JSON-RPC over one WebSocket (docs/protocol/client.md, section 14). It keeps itself connected and knows nothing of chats.
+// A client of the server: JSON-RPC over one WebSocket (docs/protocol/client.md, section 14). It keeps itself connected
+// and knows nothing of chats.
 
 /** Pauses before the next attempts to connect. Unit: ms. */
 const PAUSES = [0, 300, 1000, 2000, 5000];
@@ -81,7 +82,8 @@ export class Client {
       this.#pings = setInterval(() => this.request('ping').catch(() => {}), PING_EVERY);
       this.#on.online();
     } catch (error) {
-      // Not the connection ended, but the server said no: this user is gone. 15 passes: the server could not look him up.
+      // Not the connection ended, but the server said no: this user is gone. 15 passes: the server could not look him
+      // up.
       if (error.code && error.code !== 15) { this.#wanted = false; this.#on.refused(); }
     }
   }

@@ -148,7 +148,8 @@ export class Server {
     if (!await this.kill(name, DEAD)) return false;
     write();
     if (leave) return true;
-    // The story counts from the click. On a slow page, the death must still be longer than the time until the message was written.
+    // The story counts from the click. On a slow page, the death must still be longer than the time until the message
+    // was written.
     await pause(Math.max(HELD_FOR, performance.now() - began));
     // If this fails, the part comes back by itself.
     await this.#backend.revive(name).catch(() => {});

@@ -1,6 +1,7 @@
-// What became of the last message that was on its way while a part of the server was dead. Only lengths are told, each taken by one clock: two that
-// were heard of over different connections say nothing about their order. If this page has killed the part, the lengths of a message written after
-// that also begin with the kill. Otherwise a message could seem to arrive while the part that it needs was still dead.
+// What became of the last message that was on its way while a part of the server was dead. Only lengths are told, each
+// taken by one clock: two that were heard of over different connections say nothing about their order. If this page has
+// killed the part, the lengths of a message written after that also begin with the kill. Otherwise a message could seem
+// to arrive while the part that it needs was still dead.
 
 /** A death that is heard of later was not caused by the kill. Unit: ms. */
 const SEEN_WITHIN = 1000;

@@ -1,4 +1,5 @@
-// One conversation as one of its people sees it. `messageSeq` decides the order; a number that is missing is fetched from the history.
+// One conversation as one of its people sees it. `messageSeq` decides the order; a number that is missing is fetched
+// from the history.
 
 /** Older messages leave the page; the server keeps them. */
 const KEPT = 2000;

@@ -1,5 +1,5 @@
-//! Reads data that the business backend owns (`docs/protocol/webhooks.md` §6): the system accounts, and the settings and members of
-//! channels ([`pull`]).
+//! Reads data that the business backend owns (`docs/protocol/webhooks.md` §6): the system accounts, and the settings
+//! and members of channels ([`pull`]).
 
 mod channel_flags;
 pub mod pull;
@@ -77,14 +77,15 @@ impl DatasourceClient {
         Ok(serde_json::from_slice(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&body))?)
     }
 
-    /// Reads a list of users. Empty names are dropped, and null counts as an empty list, because Go encodes an empty list as null.
+    /// Reads a list of users. Empty names are dropped, and null counts as an empty list, because Go encodes an empty
+    /// list as null.
     async fn fetch_uids(&self, cmd: &str, data: Value) -> Result<BTreeSet<String>, DatasourceError> {
         let uids: Option<Vec<String>> = self.call(cmd, data).await?;
         Ok(non_blank_uids(uids.unwrap_or_default()))
     }
 
-    /// Reads the system accounts. Null is an error here. A backend that does not know this request also answers null, and such a response
-    /// must not remove accounts that operators have added.
+    /// Reads the system accounts. Null is an error here. A backend that does not know this request also answers null,
+    /// and such a response must not remove accounts that operators have added.
     async fn fetch_system_uids(&self) -> Result<BTreeSet<String>, DatasourceError> {
         self.call("getSystemUIDs", json!({})).await.map(non_blank_uids)
     }
@@ -140,10 +141,13 @@ impl SystemAccountSync {
     /// Returns how many accounts were added or removed.
     async fn refresh(&self) -> Result<usize, DatasourceError> {
         let remote = self.client.fetch_system_uids().await?;
-        let stored: BTreeSet<String> = system_accounts::list(&*self.node).await.map_err(DatasourceError::Api)?.into_iter().collect();
-        let difference = |a: &BTreeSet<String>, b: &BTreeSet<String>| SystemUids { uids: a.difference(b).cloned().collect() };
+        let stored: BTreeSet<String> =
+            system_accounts::list(&*self.node).await.map_err(DatasourceError::Api)?.into_iter().collect();
+        let difference =
+            |a: &BTreeSet<String>, b: &BTreeSet<String>| SystemUids { uids: a.difference(b).cloned().collect() };
         // An empty list removes no accounts: a backend that manages none also answers with an empty list.
-        let (to_add, to_remove) = (difference(&remote, &stored), difference(if remote.is_empty() { &remote } else { &stored }, &remote));
+        let (to_add, to_remove) =
+            (difference(&remote, &stored), difference(if remote.is_empty() { &remote } else { &stored }, &remote));
         let changed = to_add.uids.len() + to_remove.uids.len();
         if !to_add.uids.is_empty() {
             system_accounts::add(&*self.node, to_add).await.map_err(DatasourceError::Api)?;
@@ -185,7 +189,8 @@ mod tests {
         let node: Arc<dyn Node> = Arc::new(crate::world::FakeCluster::default());
         let down_gauge = wk_telemetry::Metrics::new().gauge("wk_test_away", "For a test.");
         for (path, expected) in [("two", &["a", "b"][..]), ("empty", &["a", "b"]), ("one", &["b"]), ("empty", &["b"])] {
-            let sync = SystemAccountSync::new(&format!("http://{addr}/{path}"), Arc::clone(&node), down_gauge.clone()).unwrap();
+            let sync = SystemAccountSync::new(&format!("http://{addr}/{path}"), Arc::clone(&node), down_gauge.clone())
+                .unwrap();
             sync.refresh().await.unwrap();
             assert_eq!(system_accounts::list(&*node).await.unwrap(), expected, "after {path}");
         }
@@ -194,8 +199,13 @@ mod tests {
     #[tokio::test]
     async fn connection_error_omits_the_url_secret() {
         let addr = wk_testkit::reserved_port::ReservedPort::new().unwrap();
-        let failure = DatasourceClient::new(&format!("http://{addr}/hook?key=hunter2")).unwrap().fetch_system_uids().await.unwrap_err();
-        let logged = format!("{failure} {failure:?} {:?}", std::error::Error::source(&failure).map(ToString::to_string));
+        let failure = DatasourceClient::new(&format!("http://{addr}/hook?key=hunter2"))
+            .unwrap()
+            .fetch_system_uids()
+            .await
+            .unwrap_err();
+        let logged =
+            format!("{failure} {failure:?} {:?}", std::error::Error::source(&failure).map(ToString::to_string));
         assert!(matches!(failure, DatasourceError::Http(_)) && !logged.contains("hunter2"), "{logged}");
     }
 }

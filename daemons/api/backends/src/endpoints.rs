@@ -1,7 +1,7 @@
 //! Lets operators inspect and manage webhook endpoints with `wkctl webhooks`.
 //!
-//! [`service`] implements the gRPC calls. [`resend`] builds the requests that resend dead letters (events that were given up). Both reach the
-//! endpoints through the trait [`Endpoints`].
+//! [`service`] implements the gRPC calls. [`resend`] builds the requests that resend dead letters (events that were
+//! given up). Both reach the endpoints through the trait [`Endpoints`].
 
 mod offline_dead_letters;
 mod resend;
@@ -41,7 +41,8 @@ pub trait Endpoints: Send + Sync + 'static {
     /// The cursors could not be moved.
     async fn skip(&self, name: &str) -> Result<pb::SkipReply, CallError>;
 
-    /// Sends all messages since `from_ms` once more, while new messages are still sent as usual. Returns when the replay has started.
+    /// Sends all messages since `from_ms` once more, while new messages are still sent as usual. Returns when the
+    /// replay has started.
     ///
     /// # Errors
     /// The journal could not be read.

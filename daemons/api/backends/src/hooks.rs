@@ -1,12 +1,14 @@
 //! `hooks.beforeSend`: the backend decides for each message whether it may be sent (`docs/protocol/webhooks.md` §7).
 //!
-//! Channel workers send a check for each message. [`HookDispatcher`] batches the checks into requests. [`mod@format`] encodes the requests and reads
-//! the responses. [`breaker`] is a circuit breaker, so that a backend that is down does not delay every message.
+//! Channel workers send a check for each message. [`HookDispatcher`] batches the checks into requests. [`mod@format`]
+//! encodes the requests and reads the responses. [`breaker`] is a circuit breaker, so that a backend that is down does
+//! not delay every message.
 //!
 //! Invariants
 //! - Every check is answered before its deadline: by the backend, or by `onTimeout`.
 //! - A worker keeps its check until it has the response. If the api dies, the worker asks the next process.
-//! - One message that makes the backend fail does not affect the others: a failed request is split in two, and each half is retried.
+//! - One message that makes the backend fail does not affect the others: a failed request is split in two, and each
+//!   half is retried.
 
 mod breaker;
 mod client;
@@ -32,7 +34,8 @@ use wk_telemetry::trace::{self, BEFORE_SEND_HOOK, RefusedMessage};
 use wk_types::Reason;
 
 use crate::limits::{
-    HOOK_BATCH_MESSAGES_MAX, HOOK_CONCURRENCY, HOOK_DEADLINE_MARGIN, HOOK_QUEUE_CAPACITY, HOOK_STOP_GRACE, WEBHOOK_BODY_BYTES_MAX,
+    HOOK_BATCH_MESSAGES_MAX, HOOK_CONCURRENCY, HOOK_DEADLINE_MARGIN, HOOK_QUEUE_CAPACITY, HOOK_STOP_GRACE,
+    WEBHOOK_BODY_BYTES_MAX,
 };
 use crate::webhook::sender::SenderError;
 use breaker::{Admission, Breaker};
@@ -87,18 +90,21 @@ pub struct HookHandler {
 }
 
 impl HookHandler {
-    /// Accepts a check. If no hook is configured here, the message is allowed. That happens only while worker and api briefly have
-    /// different configurations.
+    /// Accepts a check. If no hook is configured here, the message is allowed. That happens only while worker and api
+    /// briefly have different configurations.
     pub fn accept(&self, peer: &Peer, item: &Delivery) {
         let Ok((requester, request)) = RequestOrigin::decode_hook(peer, item) else {
             tracing::error!(sender = peer.name(), "a question cannot be read");
             return peer.settle(item.position);
         };
-        let Some(tx) = &self.tx else { return self.responder.verdicts.send_verdict(&self.responder.links, requester, HookDecision::Allow) };
-        let deadline =
-            Instant::now() + Duration::from_millis(request.deadline_ms.saturating_sub(monotonic_ms())).saturating_sub(HOOK_DEADLINE_MARGIN);
-        // If the queue is full, the worker gets no response in time, and decides without the hook. If the api stops, the worker asks the next
-        // process.
+        let Some(tx) = &self.tx else {
+            return self.responder.verdicts.send_verdict(&self.responder.links, requester, HookDecision::Allow);
+        };
+        let deadline = Instant::now()
+            + Duration::from_millis(request.deadline_ms.saturating_sub(monotonic_ms()))
+                .saturating_sub(HOOK_DEADLINE_MARGIN);
+        // If the queue is full, the worker gets no response in time, and decides without the hook. If the api stops,
+        // the worker asks the next process.
         drop(tx.try_send(PendingCheck { requester, deadline, body: item.body.clone() }));
     }
 }
@@ -117,8 +123,12 @@ pub fn open(
     }
     // Invalid keys were already refused when the configuration was read.
     let keys: Vec<Vec<u8>> = config.secret.iter().filter_map(wk_config::signing::decode_key).collect();
-    let client =
-        HookClient::new(validate_url("hooks.beforeSend.url", &config.url)?, config.timeout, &keys, metrics.hook_last_response.clone())?;
+    let client = HookClient::new(
+        validate_url("hooks.beforeSend.url", &config.url)?,
+        config.timeout,
+        &keys,
+        metrics.hook_last_response.clone(),
+    )?;
     let (tx, rx) = mpsc::channel(HOOK_QUEUE_CAPACITY);
     let timeout_decision = match config.on_timeout {
         OnTimeout::Allow => Decision::Allow,
@@ -184,7 +194,8 @@ impl HookDispatcher {
         }
     }
 
-    /// Starts requests for the waiting checks. There is no batching delay: checks collect only while the limit of parallel requests is reached.
+    /// Starts requests for the waiting checks. There is no batching delay: checks collect only while the limit of
+    /// parallel requests is reached.
     fn dispatch(&mut self) {
         let now = Instant::now();
         while self.queue.front().is_some_and(|check| check.deadline <= now) {
@@ -230,7 +241,8 @@ impl HookDispatcher {
             }
         } else if self.breaker.record_failure(Instant::now()) {
             self.metrics.hook_down.set(1);
-            tracing::error!(instead = ?self.timeout_decision, "the hook does not answer: until it does, hooks.beforeSend.onTimeout decides about messages");
+            tracing::error!(instead = ?self.timeout_decision,
+                "the hook does not answer: until it does, hooks.beforeSend.onTimeout decides about messages");
         }
         for (requester, decision) in result {
             self.respond(requester, decision);

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an operator has tested it. A single bad
-/// event cannot trigger this, because fewer requests are needed to halve its batch until it is alone.
+/// When an endpoint has answered this many different requests in a row with 410, it gets no more events until an
+/// operator has tested it. A single bad event cannot trigger this, because fewer requests are needed to halve its batch
+/// until it is alone.
 pub const WEBHOOK_GONE_THRESHOLD: usize = 20;
 
 /// Interval at which the list of system accounts is read from the datasource. Source: `docs/protocol/webhooks.md` §6.
@@ -21,7 +22,8 @@ pub const ON_READ_PULL_CONCURRENCY: usize = 16;
 pub const ON_READ_CHANNELS_MAX: usize = 100_000;
 /// Maximum number of channels that wait to be read. Further requests are dropped, and the workers repeat them.
 pub const PULL_QUEUE_CAPACITY: usize = 65_536;
-/// Timeout of all queries to the datasource about one channel, and of the changes that follow. A message waits for them.
+/// Timeout of all queries to the datasource about one channel, and of the changes that follow. A message waits for
+/// them.
 pub const PULL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Dial timeout of a webhook. Source: `docs/protocol/webhooks.md` §1.
@@ -40,12 +42,13 @@ pub const WEBHOOK_IDLE_PER_HOST: usize = 100;
 pub const WEBHOOK_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Parallel webhook requests of all groups together. Source: `docs/protocol/webhooks.md` §1 (connections per host).
 pub const WEBHOOK_CONCURRENCY: usize = 100;
-/// Maximum number of notices (`msg.offline` or `user.onlinestatus` events) in one queue that are being retried after they failed in a request of
-/// their own. At this limit, all other notices of the queue wait.
+/// Maximum number of notices (`msg.offline` or `user.onlinestatus` events) in one queue that are being retried after
+/// they failed in a request of their own. At this limit, all other notices of the queue wait.
 pub const WEBHOOK_SUSPECTS_MAX: usize = 1_000;
 /// Notices are kept this long for a backend that does not accept them. Source: `docs/protocol/webhooks.md` §4.
 pub const SPOOL_AGE_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum bytes of stored notices for one endpoint and event type. Above this limit the oldest are dropped. Source: `docs/protocol/webhooks.md` §4.
+/// Maximum bytes of stored notices for one endpoint and event type. Above this limit the oldest are dropped. Source:
+/// `docs/protocol/webhooks.md` §4.
 pub const SPOOL_BYTES_MAX: u64 = 1 << 30;
 /// Notices in the queue between the links and the webhook tasks.
 pub const NOTICE_QUEUE_CAPACITY: usize = 65_536;
@@ -53,8 +56,8 @@ pub const NOTICE_QUEUE_CAPACITY: usize = 65_536;
 pub const UNSPOOLED_BYTES_MAX: usize = 32 << 20;
 /// Rows per read from the spool, the cluster's storage for notices that have to wait.
 pub const SPOOL_PAGE_ROWS: u32 = 16;
-/// No more rows are read from the spool while the queue has this many notices. The queue can grow because the notices of a channel wait while an
-/// earlier one is retried.
+/// No more rows are read from the spool while the queue has this many notices. The queue can grow because the notices
+/// of a channel wait while an earlier one is retried.
 pub const SPOOL_READ_AHEAD_MAX: usize = 10_000;
 /// Number of recent requests to each webhook endpoint that are kept for operators.
 pub const DELIVERY_HISTORY_MAX: usize = 50;
@@ -68,12 +71,16 @@ pub const HOOK_QUEUE_CAPACITY: usize = 65_536;
 pub const HOOK_RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// Delay before a retry when the hook cannot be reached.
 pub const HOOK_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A request to the hook times out this much earlier than the worker that waits for it, so that the result still reaches the worker.
+/// A request to the hook times out this much earlier than the worker that waits for it, so that the result still
+/// reaches the worker.
 pub const HOOK_DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 /// Time for requests in flight to end when the process stops.
 pub const HOOK_STOP_GRACE: Duration = Duration::from_secs(1);
-/// Maximum size of a webhook body, unless a single message is larger. It leaves room below the 4 MiB that gRPC servers accept by default for a whole
-/// request. Unit: bytes.
+/// Maximum size of a webhook body, unless a single message is larger. It leaves room below the 4 MiB that gRPC servers
+/// accept by default for a whole request. Unit: bytes.
 pub const WEBHOOK_BODY_BYTES_MAX: usize = 7 << 19;
 
-const _: () = assert!(WEBHOOK_BODY_READ_TIMEOUT.as_millis() < WEBHOOK_TOTAL_TIMEOUT.as_millis(), "an answer is a part of its request");
+const _: () = assert!(
+    WEBHOOK_BODY_READ_TIMEOUT.as_millis() < WEBHOOK_TOTAL_TIMEOUT.as_millis(),
+    "an answer is a part of its request"
+);

@@ -2,14 +2,16 @@
 //!
 //! Parts
 //! - An [`endpoint`] is a backend with its client ([`sender`], [`grpc`]), whose requests are signed ([`signature`]).
-//! - `msg.notify` and `msg.updated` come from the journal, which [`wk_journal`] follows in commit order. [`notify`] sends them.
+//! - `msg.notify` and `msg.updated` come from the journal, which [`wk_journal`] follows in commit order. [`notify`]
+//!   sends them.
 //! - `msg.offline` and `user.onlinestatus` come from workers, and are called [`notices`].
 //! - [`admin`] has the state and the actions for operators. [`super::endpoints`] sends dead letters again.
 //!
 //! Invariants
-//! - At least once: a cursor moves only past messages that the endpoint has clearly accepted ([`sender`]), or that are stored as dead letters.
-//! - Endpoints do not delay each other: each has its own cursors, queues and request limit, and a pause after a failure does not count towards the
-//!   limit.
+//! - At least once: a cursor moves only past messages that the endpoint has clearly accepted ([`sender`]), or that are
+//!   stored as dead letters.
+//! - Endpoints do not delay each other: each has its own cursors, queues and request limit, and a pause after a failure
+//!   does not count towards the limit.
 //! - Events that no endpoint wants use no disk space, neither in the journal nor in the spool.
 //!
 //! Deliberately absent: adding endpoints while the api runs.
@@ -44,7 +46,8 @@ use wk_business::node::owners::Owners;
 
 use crate::limits::WEBHOOK_BODY_BYTES_MAX;
 
-/// Name of the journal cursors of the endpoint `default`. It is also the prefix of the cursor names of all other endpoints.
+/// Name of the journal cursors of the endpoint `default`. It is also the prefix of the cursor names of all other
+/// endpoints.
 const DEFAULT_CONSUMER: &str = "webhook";
 /// Name of the cursors that keep old messages in the journal, so that they can be replayed.
 const REPLAY_WINDOW_CONSUMER: &str = "webhook/kept";
@@ -82,12 +85,16 @@ pub struct WebhookContext {
 
 impl std::fmt::Debug for WebhookContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WebhookContext").field("config", &self.config).field("identity", &self.identity).finish_non_exhaustive()
+        f.debug_struct("WebhookContext")
+            .field("config", &self.config)
+            .field("identity", &self.identity)
+            .finish_non_exhaustive()
     }
 }
 
 impl WebhookContext {
-    /// Delivery settings for a replay. A replay may send messages that are older than `retention` of the endpoint, so a longer age is allowed.
+    /// Delivery settings for a replay. A replay may send messages that are older than `retention` of the endpoint, so a
+    /// longer age is allowed.
     fn replay_config(&self, endpoint: &Endpoint) -> ConsumerConfig {
         let mut config = self.consumer_config(endpoint);
         config.dead_letter_policy.retention = self.config.replay_window.saturating_add(WEBHOOK_RETENTION_MAX);
@@ -107,7 +114,10 @@ impl WebhookContext {
                 endpoint: endpoint.name().to_owned(),
                 event: MSG_NOTIFY.to_owned(),
             },
-            metrics: FeedMetrics { pending: self.metrics.webhook_pending.clone(), unreadable: self.metrics.webhook_poison.clone() },
+            metrics: FeedMetrics {
+                pending: self.metrics.webhook_pending.clone(),
+                unreadable: self.metrics.webhook_poison.clone(),
+            },
         }
     }
 }
@@ -170,7 +180,8 @@ async fn unregister(consumers: &Consumers, consumer: &str) -> Result<(), CallErr
 }
 
 impl PreparedWebhooks {
-    /// Runs every endpoint until `stop`. Messages that are not confirmed by then stay in the journal for the next process.
+    /// Runs every endpoint until `stop`. Messages that are not confirmed by then stay in the journal for the next
+    /// process.
     pub fn start(self, tasks: &TaskTracker, stop: &CancellationToken) -> Arc<RunningWebhooks> {
         let Self { ctx, endpoints } = self;
         let cleanup = cleanup::run(ctx.clone());

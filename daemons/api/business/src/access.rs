@@ -1,5 +1,5 @@
-//! Decides what a user may read and write on the port for clients (`docs/protocol/http.md` §14). Each request reads the rows again, so a new token, a
-//! ban or a change of members applies at once.
+//! Decides what a user may read and write on the port for clients (`docs/protocol/http.md` §14). Each request reads the
+//! rows again, so a new token, a ban or a change of members applies at once.
 
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
@@ -35,18 +35,29 @@ pub(crate) fn to_unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiErr
     move |err| ApiError::Coded(Code::Unavailable, internal_error(text, &err).to_string().into())
 }
 
-/// Checks that the token belongs to this user, and that the user is not banned. The token is either stored, or signed with one of the `user_token_keys`.
+/// Checks that the token belongs to this user, and that the user is not banned. The token is either stored, or signed
+/// with one of the `user_token_keys`.
 ///
 /// # Errors
 /// [`Code::Unauthorized`], [`Code::Banned`] or [`Code::Unavailable`].
-pub async fn authenticate_user(node: &dyn Node, uid: &str, token: &str, user_token_keys: &UserTokenKeys) -> Result<(), ApiError> {
+pub async fn authenticate_user(
+    node: &dyn Node,
+    uid: &str,
+    token: &str,
+    user_token_keys: &UserTokenKeys,
+) -> Result<(), ApiError> {
     let unauthorized = || ApiError::Coded(Code::Unauthorized, INVALID_TOKEN.into());
     if check_uid(uid).is_err() || token.is_empty() {
         return Err(unauthorized());
     }
-    let row_query = |table: pb::Table, sub| pb::Query { of: Some(Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })) };
+    let row_query = |table: pb::Table, sub| pb::Query {
+        of: Some(Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
+    };
     let ban_row = row_query(pb::Table::ChannelInfo, ChannelType::PERSON.0.into());
-    let queries = [ban_row].into_iter().chain(DeviceFlag::STANDARD.map(|flag| row_query(pb::Table::Device, flag.0.into()))).collect();
+    let queries = [ban_row]
+        .into_iter()
+        .chain(DeviceFlag::STANDARD.map(|flag| row_query(pb::Table::Device, flag.0.into())))
+        .collect();
     let mut found = lookup_all(node, queries)
         .await
         .map_err(to_unavailable(READ_FAILED))?
@@ -61,7 +72,8 @@ pub async fn authenticate_user(node: &dyn Node, uid: &str, token: &str, user_tok
         let signature_check = user_token_keys.verify_login(token, &Login { uid, flag, signed_out_ms: quit_ms, now_ms });
         // A signed token is for one device class, and the check for that class has the cause.
         cause = signature_check.err().filter(|refusal| *refusal != Refusal::FlagMismatch).unwrap_or(cause);
-        is_valid |= signature_check.is_ok() | (constant_time_eq(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
+        is_valid |=
+            signature_check.is_ok() | (constant_time_eq(stored.as_bytes(), token.as_bytes()) && !stored.is_empty());
     }
     if !is_valid && user_token_keys.may_have_signed(token) {
         cause.log(uid);
@@ -70,16 +82,23 @@ pub async fn authenticate_user(node: &dyn Node, uid: &str, token: &str, user_tok
     if !is_valid {
         return Err(unauthorized());
     }
-    let is_banned = ban_row.map_err(|_| to_unavailable(READ_FAILED)(CallError::Mismatch.into()))?.without_expired(now_ms).ban;
+    let is_banned =
+        ban_row.map_err(|_| to_unavailable(READ_FAILED)(CallError::Mismatch.into()))?.without_expired(now_ms).ban;
     if is_banned { Err(ApiError::Coded(Code::Banned, "this user is banned".into())) } else { Ok(()) }
 }
 
-/// Finds the channel that a user names, and checks that the user may read it. Users who receive the messages of a channel may read it, unless they
-/// are on its deny list. A banned channel can still be read.
+/// Finds the channel that a user names, and checks that the user may read it. Users who receive the messages of a
+/// channel may read it, unless they are on its deny list. A banned channel can still be read.
 ///
 /// # Errors
-/// [`Code::NotAMember`], also for a channel that does not exist, or [`Code::Unavailable`]. Status 400 for an invalid id.
-pub async fn authorize_read(node: &dyn Node, uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelView, ApiError> {
+/// [`Code::NotAMember`], also for a channel that does not exist, or [`Code::Unavailable`]. Status 400 for an invalid
+/// id.
+pub async fn authorize_read(
+    node: &dyn Node,
+    uid: &str,
+    channel_id: &str,
+    channel_type: u8,
+) -> Result<ChannelView, ApiError> {
     let kind = resolve_log_strict(uid, channel_id, channel_type)?.kind;
     let channel = ChannelKey::new(internal_id(kind, channel_id, uid), kind);
     let not_a_member = || ApiError::Coded(Code::NotAMember, "you are not in this channel".into());
@@ -96,23 +115,29 @@ pub async fn authorize_read(node: &dyn Node, uid: &str, channel_id: &str, channe
     Ok(ChannelView { channel, deleted_seq })
 }
 
-/// Removes conversations with channels that the user may not read, see [`authorize_read`]. A stored conversation does not prove that the user is a member.
+/// Removes conversations with channels that the user may not read, see [`authorize_read`]. A stored conversation does
+/// not prove that the user is a member.
 ///
 /// # Errors
 /// [`Code::Unavailable`].
-pub async fn retain_readable(node: &dyn Node, uid: &str, mut conversations: Vec<Conversation>) -> Result<Vec<Conversation>, ApiError> {
+pub async fn retain_readable(
+    node: &dyn Node,
+    uid: &str,
+    mut conversations: Vec<Conversation>,
+) -> Result<Vec<Conversation>, ApiError> {
     let to_channel_key = |conversation: &Conversation| {
         let kind = ChannelType(conversation.channel_type);
         ChannelKey::new(internal_id(kind, &conversation.channel_id, uid), kind)
     };
     let channels: Vec<ChannelKey> = conversations.iter().map(to_channel_key).collect();
-    let mut may_read = is_receiver_of(node, uid, &channels, true).await.map_err(to_unavailable(READ_FAILED))?.into_iter();
+    let mut may_read =
+        is_receiver_of(node, uid, &channels, true).await.map_err(to_unavailable(READ_FAILED))?.into_iter();
     conversations.retain(|_| may_read.next() == Some(true));
     Ok(conversations)
 }
 
-/// Returns for each channel whether the user is one of its receivers. With `apply_denylist`, users on the deny list are not receivers. Set it for
-/// messages, but not for commands, because denied users still receive commands.
+/// Returns for each channel whether the user is one of its receivers. With `apply_denylist`, users on the deny list are
+/// not receivers. Set it for messages, but not for commands, because denied users still receive commands.
 pub(crate) async fn is_receiver_of(
     node: &dyn Node,
     uid: &str,
@@ -126,7 +151,9 @@ pub(crate) async fn is_receiver_of(
     let mut results = Vec::with_capacity(channels.len());
     for chunk in channels.chunks(QUERIES_PER_LOOKUP / 2) {
         let mut queries = Vec::new();
-        for channel in chunk.iter().filter(|channel| matches!(recipients(channel.kind, &channel.id), Recipients::Members(_))) {
+        for channel in
+            chunk.iter().filter(|channel| matches!(recipients(channel.kind, &channel.id), Recipients::Members(_)))
+        {
             queries.extend([pb::List::Deny, pb::List::Subscribers].map(|list| contains(channel, list)));
         }
         let found = if queries.is_empty() { Vec::new() } else { lookup_all(node, queries).await? };
@@ -142,18 +169,24 @@ pub(crate) async fn is_receiver_of(
     Ok(results)
 }
 
-/// Checks that the user may write to a channel now, by the rules for a SEND (`docs/protocol/semantics.md` §4). Edits need this check too, because
-/// other users see the new text. `person_allow_on`: see [`crate::config::Config`].
+/// Checks that the user may write to a channel now, by the rules for a SEND (`docs/protocol/semantics.md` §4). Edits
+/// need this check too, because other users see the new text. `person_allow_on`: see [`crate::config::Config`].
 ///
 /// # Errors
 /// [`Code::MayNotWrite`] or [`Code::Unavailable`].
-pub async fn authorize_write(node: &dyn Node, uid: &str, channel: &ChannelKey, person_allow_on: bool) -> Result<(), ApiError> {
+pub async fn authorize_write(
+    node: &dyn Node,
+    uid: &str,
+    channel: &ChannelKey,
+    person_allow_on: bool,
+) -> Result<(), ApiError> {
     let peer = if channel.kind == ChannelType::PERSON { person_peer(&channel.id, uid) } else { None };
     // In a personal chat, the lists of the receiver apply.
     let list_owner = ChannelTarget::new_unvalidated(peer.unwrap_or(&channel.id), channel.kind.0);
     let addressee = addressee(channel.kind, &channel.id, uid).unwrap_or(uid);
     let row = |id: &str, kind: ChannelType| Of::Row(ChannelTarget::new_unvalidated(id, kind.0).row_key());
-    let contains = |list: pb::ListKey, member: &str| Of::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() });
+    let contains =
+        |list: pb::ListKey, member: &str| Of::Contains(pb::MemberKey { list: Some(list), member: member.to_owned() });
     let queries = [
         row(uid, ChannelType::PERSON),
         row(&channel.id, channel.kind),
@@ -165,7 +198,9 @@ pub async fn authorize_write(node: &dyn Node, uid: &str, channel: &ChannelKey, p
         contains(list_owner.list_key(pb::List::Allow), uid),
         Of::Count(list_owner.list_key(pb::List::Allow)),
     ];
-    let found = lookup_all(node, queries.map(|target| pb::Query { of: Some(target) }).into()).await.map_err(to_unavailable(READ_FAILED))?;
+    let found = lookup_all(node, queries.map(|target| pb::Query { of: Some(target) }).into())
+        .await
+        .map_err(to_unavailable(READ_FAILED))?;
     let decode_error = || to_unavailable(READ_FAILED)(CallError::Mismatch.into());
     let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, has_allow_list] =
         <[pb::Answer; 9]>::try_from(found).map_err(|_| decode_error())?;
@@ -218,7 +253,13 @@ mod tests {
     async fn set_membership(cluster: &FakeCluster, list: pb::List, channel: &ChannelKey, uid: &str, is_listed: bool) {
         let list = Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(channel)) });
         let members = pb::ListChange { list, members: vec![uid.to_owned()] };
-        cluster.propose(single_command(&channel.id, if is_listed { Change::Add(members) } else { Change::Remove(members) })).await.unwrap();
+        cluster
+            .propose(single_command(
+                &channel.id,
+                if is_listed { Change::Add(members) } else { Change::Remove(members) },
+            ))
+            .await
+            .unwrap();
     }
 
     fn error_code<T>(result: Result<T, ApiError>) -> Option<Code> {
@@ -263,24 +304,33 @@ mod tests {
             "it was replaced"
         );
         put_row(&cluster, pb::Table::ChannelInfo, "ann", 1, ban(0)).await;
-        assert_eq!(error_code(authenticate_user(&cluster, "ann", "pc", &UserTokenKeys::default()).await), Some(Code::Banned));
+        assert_eq!(
+            error_code(authenticate_user(&cluster, "ann", "pc", &UserTokenKeys::default()).await),
+            Some(Code::Banned)
+        );
         assert_eq!(
             error_code(authenticate_user(&cluster, "ann", "phone", &UserTokenKeys::default()).await),
             Some(Code::Unauthorized),
             "strangers do not learn of the ban"
         );
         put_row(&cluster, pb::Table::ChannelInfo, "ann", 1, ban(1)).await;
-        assert_eq!(error_code(authenticate_user(&cluster, "ann", "pc", &UserTokenKeys::default()).await), None, "the ban is over");
+        assert_eq!(
+            error_code(authenticate_user(&cluster, "ann", "pc", &UserTokenKeys::default()).await),
+            None,
+            "the ban is over"
+        );
     }
 
     #[tokio::test]
     async fn signed_token_is_valid_until_device_signs_out() {
         const SECRET: &str = "0123456789abcdef0123456789abcdef";
         let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, SECRET.as_bytes());
-        let token = wk_token::sign(&key, &serde_json::json!({"sub": "ann", "exp": 4_102_444_800_u64, "iat": 1000, "flag": 2}));
+        let token =
+            wk_token::sign(&key, &serde_json::json!({"sub": "ann", "exp": 4_102_444_800_u64, "iat": 1000, "flag": 2}));
         let (cluster, user_token_keys) = (FakeCluster::default(), UserTokenKeys::new([SECRET]));
-        let auth_error =
-            async |uid: &str, user_token_keys: &UserTokenKeys| error_code(authenticate_user(&cluster, uid, &token, user_token_keys).await);
+        let auth_error = async |uid: &str, user_token_keys: &UserTokenKeys| {
+            error_code(authenticate_user(&cluster, uid, &token, user_token_keys).await)
+        };
         assert_eq!(auth_error("ann", &user_token_keys).await, None);
         assert_eq!(auth_error("ben", &user_token_keys).await, Some(Code::Unauthorized));
         assert_eq!(auth_error("ann", &UserTokenKeys::default()).await, Some(Code::Unauthorized));
@@ -295,7 +345,8 @@ mod tests {
     #[tokio::test]
     async fn only_receivers_may_read_a_channel() {
         let cluster = FakeCluster::default();
-        let can_read = async |uid: &str, id: &str, kind: u8| error_code(authorize_read(&cluster, uid, id, kind).await).is_none();
+        let can_read =
+            async |uid: &str, id: &str, kind: u8| error_code(authorize_read(&cluster, uid, id, kind).await).is_none();
         // Personal and agent channels: the two users in the id may read, regardless of the lists.
         let person_channel = authorize_read(&cluster, "ann", "ben", 1).await.unwrap().channel;
         assert_eq!(person_channel, authorize_read(&cluster, "ben", "ann", 1).await.unwrap().channel);
@@ -307,7 +358,11 @@ mod tests {
         set_membership(&cluster, pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), "ann", true).await;
         assert!(can_read("ann", "ben", 1).await, "a blocked user still reads the old messages");
         assert_eq!(&*authorize_read(&cluster, "ann", "bot", 11).await.unwrap().channel.id, "ann@bot");
-        assert!(can_read("ann", "ann@bot", 11).await && can_read("bot", "ann@bot", 11).await && !can_read("eve", "ann@bot", 11).await);
+        assert!(
+            can_read("ann", "ann@bot", 11).await
+                && can_read("bot", "ann@bot", 11).await
+                && !can_read("eve", "ann@bot", 11).await
+        );
         for kind in (2..=12).filter(|kind| *kind != 11) {
             let (id, embedded_uid) = match kind {
                 3 => ("vic|shop", Some("vic")),
@@ -327,7 +382,10 @@ mod tests {
             set_membership(&cluster, pb::List::Subscribers, &channel, "ann", false).await;
             assert!(!can_read("ann", id, kind).await, "{kind}: removed");
         }
-        assert!(authorize_read(&cluster, "ann", "", 2).await.is_err() && authorize_read(&cluster, "ann", "room", 0).await.is_err());
+        assert!(
+            authorize_read(&cluster, "ann", "", 2).await.is_err()
+                && authorize_read(&cluster, "ann", "room", 0).await.is_err()
+        );
     }
 
     #[tokio::test]
@@ -341,7 +399,11 @@ mod tests {
         };
         set_membership(&cluster, pb::List::Subscribers, &group, "ann", true).await;
         assert_eq!(
-            [is_refused(&group, false).await, is_refused(&person_channel, false).await, is_refused(&person_channel, true).await],
+            [
+                is_refused(&group, false).await,
+                is_refused(&person_channel, false).await,
+                is_refused(&person_channel, true).await
+            ],
             [false, false, true]
         );
         set_membership(&cluster, pb::List::Allow, &ben, "ann", true).await;
@@ -440,10 +502,12 @@ mod tests {
                         let found = authorize_read(&cluster, uid, "g", 2).await;
                         assert_eq!(found.is_ok(), state.is_member && !state.is_denied, "{uid} {state:?}");
                         let Ok(view) = found else { continue };
-                        let request = MessageSync { login_uid: uid.into(), channel_id: "g".into(), limit: 100, ..MessageSync::default() };
+                        let request = MessageSync { login_uid: uid.into(), channel_id: "g".into(), limit: 100,
+                            ..MessageSync::default() };
                         let messages = sync_for_view(&cluster, request, &view).await.unwrap().messages;
                         let expected: Vec<u64> = (state.deleted_seq + 1..=cluster.last_seq(&group).into()).collect();
-                        assert_eq!(messages.iter().map(|message| message.message_seq).collect::<Vec<_>>(), expected, "{uid} {state:?}");
+                        assert_eq!(messages.iter().map(|message| message.message_seq).collect::<Vec<_>>(), expected,
+                            "{uid} {state:?}");
                     }
                 }
             });

@@ -1,5 +1,5 @@
-//! Actions of operators and backends, as the audit log records them. Each has a kind and values. The manager's pages show each action
-//! as a sentence (`daemons/api/manager/src/pages/action_text.rs`).
+//! Actions of operators and backends, as the audit log records them. Each has a kind and values. The manager's pages
+//! show each action as a sentence (`daemons/api/manager/src/pages/action_text.rs`).
 //!
 //! Actions are stored in files (`audit_log.rs`), so never rename a kind or a value, and give each new value a default.
 
@@ -142,7 +142,10 @@ pub struct Users {
 impl Users {
     #[must_use]
     pub fn from_uids(uids: &[String]) -> Self {
-        Self { uids: uids.iter().take(NAMES_MAX).map(User::from).collect(), omitted: uids.len().saturating_sub(NAMES_MAX) }
+        Self {
+            uids: uids.iter().take(NAMES_MAX).map(User::from).collect(),
+            omitted: uids.len().saturating_sub(NAMES_MAX),
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The audit log. It has one line of JSON for each change by an operator or a backend, in `<data>/api/ledger`.
 //!
-//! A line is written before the author gets a response. If that fails, the change is logged as an error instead. At [`AUDIT_LOG_BYTES_MAX`] the file is
-//! renamed to `ledger.1` and replaces the previous one.
+//! A line is written before the author gets a response. If that fails, the change is logged as an error instead. At
+//! [`AUDIT_LOG_BYTES_MAX`] the file is renamed to `ledger.1` and replaces the previous one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write as _};
@@ -27,7 +27,8 @@ pub struct Entry {
     pub what: String,
     /// Response that the author got.
     pub result: String,
-    /// `None`: the entry is from an earlier release, or has an action that this release does not know. The pages then show `what`.
+    /// `None`: the entry is from an earlier release, or has an action that this release does not know. The pages then
+    /// show `what`.
     #[serde(rename = "deed", deserialize_with = "deserialize_known_action", skip_serializing_if = "Option::is_none")]
     pub action: Option<Action>,
 }
@@ -36,7 +37,8 @@ fn deserialize_known_action<'de, D: Deserializer<'de>>(deserializer: D) -> Resul
     serde_json::Value::deserialize(deserializer).map(|value| serde_json::from_value(value).ok())
 }
 
-/// The file is read backwards in blocks. This is the size of the first block. Each further block is twice as large as the previous one.
+/// The file is read backwards in blocks. This is the size of the first block. Each further block is twice as large as
+/// the previous one.
 const BLOCK_BYTES: u64 = 64 << 10;
 
 /// Author of changes over the HTTP API without an operator's name.
@@ -100,14 +102,22 @@ fn open_for_append(path: &Path) -> io::Result<(File, u64)> {
 impl AuditLog {
     /// Opens the audit log of a data folder.
     pub fn open(data_dir: &Path, describe: DescribeAction) -> Self {
-        Self { log_file: Arc::new(Mutex::new(LogFile { path: data_dir.join("api").join("ledger"), file: None })), describe }
+        Self {
+            log_file: Arc::new(Mutex::new(LogFile { path: data_dir.join("api").join("ledger"), file: None })),
+            describe,
+        }
     }
 
     /// Records a change with its author and result.
     pub fn record(&self, who: &str, action: &Action, result: &str) {
         let what = (self.describe)(action);
-        let entry =
-            Entry { at_ms: unix_ms(), who: who.to_owned(), what: what.clone(), result: result.to_owned(), action: Some(action.clone()) };
+        let entry = Entry {
+            at_ms: unix_ms(),
+            who: who.to_owned(),
+            what: what.clone(),
+            result: result.to_owned(),
+            action: Some(action.clone()),
+        };
         let mut line = serde_json::to_vec(&entry).unwrap_or_default();
         line.push(b'\n');
         if let Err(err) = self.log_file.lock().write(&line) {
@@ -121,7 +131,8 @@ impl AuditLog {
         let mut found = Vec::new();
         for path in [path.clone(), rotated_path(&path)] {
             let collect_line = |line: &[u8]| {
-                let entry = serde_json::from_slice::<Entry>(line).ok().filter(|entry| entry.at_ms < before_ms && filter(entry));
+                let entry =
+                    serde_json::from_slice::<Entry>(line).ok().filter(|entry| entry.at_ms < before_ms && filter(entry));
                 found.extend(entry.filter(|_| found.len() < limit));
                 found.len() < limit
             };
@@ -136,7 +147,8 @@ impl AuditLog {
     }
 }
 
-/// Passes the lines of a file to `on_line`, the last one first, until it returns false. So reading the newest lines costs the same for any file size.
+/// Passes the lines of a file to `on_line`, the last one first, until it returns false. So reading the newest lines
+/// costs the same for any file size.
 fn read_lines_reversed(path: &Path, mut on_line: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
     let file = File::open(path)?;
     let mut end = file.metadata()?.len();
@@ -149,7 +161,8 @@ fn read_lines_reversed(path: &Path, mut on_line: impl FnMut(&[u8]) -> bool) -> i
         file.read_exact_at(&mut block, start)?;
         block.append(&mut partial_line);
         // The beginning of the first line may be in the previous block.
-        let first_line_start = if start == 0 { 0 } else { block.iter().position(|byte| *byte == b'\n').map_or(block.len(), |at| at + 1) };
+        let first_line_start =
+            if start == 0 { 0 } else { block.iter().position(|byte| *byte == b'\n').map_or(block.len(), |at| at + 1) };
         if !block.get(first_line_start..).unwrap_or_default().rsplit(|byte| *byte == b'\n').all(&mut on_line) {
             return Ok(());
         }
@@ -187,17 +200,26 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("api")).unwrap();
         let old = "{\"at_ms\":1,\"who\":\"ann\",\"what\":\"ban eve for 24 h\",\"result\":\"eve is banned.\"}\n";
-        let later = "{\"at_ms\":2,\"who\":\"ann\",\"what\":\"praised eve\",\"result\":\"\",\"deed\":{\"kind\":\"praise\",\"user\":\"eve\"},\"x\":1}\n";
+        let later = "{\"at_ms\":2,\"who\":\"ann\",\"what\":\"praised \
+            eve\",\"result\":\"\",\"deed\":{\"kind\":\"praise\",\"user\":\"eve\"},\"x\":1}\n";
         fs::write(dir.path().join("api/ledger"), format!("{old}{later}")).unwrap();
         let audit_log = AuditLog::open(dir.path(), describe_action);
         audit_log.record("ann", &kick("eve"), "");
         let entries = audit_log.read(|_| true, i64::MAX, 9);
         let summarize = |entry: &Entry| (entry.what.clone(), entry.action.clone());
         let expected = [("disconnected eve", Some(kick("eve"))), ("praised eve", None), ("ban eve for 24 h", None)];
-        assert_eq!(entries.iter().map(summarize).collect::<Vec<_>>(), expected.map(|(what, action)| (what.to_owned(), action)));
+        assert_eq!(
+            entries.iter().map(summarize).collect::<Vec<_>>(),
+            expected.map(|(what, action)| (what.to_owned(), action))
+        );
         // Earlier releases show only these fields.
         let line = fs::read_to_string(dir.path().join("api/ledger")).unwrap();
-        assert!(line.ends_with("\"what\":\"disconnected eve\",\"result\":\"\",\"deed\":{\"kind\":\"kick\",\"user\":\"eve\"}}\n"), "{line}");
+        assert!(
+            line.ends_with(
+                "\"what\":\"disconnected eve\",\"result\":\"\",\"deed\":{\"kind\":\"kick\",\"user\":\"eve\"}}\n"
+            ),
+            "{line}"
+        );
     }
 
     fn search(audit_log: &AuditLog, text: &str) -> Vec<String> {
@@ -219,7 +241,10 @@ mod tests {
         reopened.record("backend", &kick("g1"), "200");
         reopened.record("ann", &Action::Upgrade {}, "");
         assert_eq!(search(&reopened, ""), ["ann upgraded the node", "backend disconnected g1", "ann disconnected Bob"]);
-        assert_eq!((search(&reopened, "bob").len(), search(&reopened, "200")), (1, vec!["backend disconnected g1".to_owned()]));
+        assert_eq!(
+            (search(&reopened, "bob").len(), search(&reopened, "200")),
+            (1, vec!["backend disconnected g1".to_owned()])
+        );
         assert_eq!(reopened.read(|_| true, i64::MAX, 1).len(), 1);
     }
 

@@ -1,8 +1,8 @@
 //! Channels: their rows, members, deny lists and allow lists.
 //!
-//! The data of a user is stored as a channel of type 1 whose id is the uid. It is owned by the user worker of the uid. Data of other channels is
-//! owned by the channel worker of the channel. The owner also updates the conversations that a change affects. [`batched_writes`] writes long lists,
-//! [`members`] reads them.
+//! The data of a user is stored as a channel of type 1 whose id is the uid. It is owned by the user worker of the uid.
+//! Data of other channels is owned by the channel worker of the channel. The owner also updates the conversations that
+//! a change affects. [`batched_writes`] writes long lists, [`members`] reads them.
 
 mod batched_writes;
 mod members;
@@ -15,8 +15,8 @@ use wk_types::channel::{base_id, has_special_chars};
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::dto::{
-    AllowRow, Allowlist, ChannelCreate, ChannelDelete, ChannelInfo, Denylist, ListClear, Status, SubscriberAdd, SubscriberRemove,
-    TemporaryMembers,
+    AllowRow, Allowlist, ChannelCreate, ChannelDelete, ChannelInfo, Denylist, ListClear, Status, SubscriberAdd,
+    SubscriberRemove, TemporaryMembers,
 };
 use crate::error::{ApiError, INTERNAL, internal_error};
 use crate::node::{Node, NodeError};
@@ -47,7 +47,11 @@ impl ChannelTarget<'static> {
 
 impl<'a> ChannelTarget<'a> {
     fn new(id: &'a str, kind: u8) -> Result<Self, ApiError> {
-        if id.len() > ID_BYTES_MAX { Err(ApiError::bad_request(ID_TOO_LONG)) } else { Ok(Self { id, kind: ChannelType(kind) }) }
+        if id.len() > ID_BYTES_MAX {
+            Err(ApiError::bad_request(ID_TOO_LONG))
+        } else {
+            Ok(Self { id, kind: ChannelType(kind) })
+        }
     }
 
     /// Creates a target without checking the length of the id.
@@ -93,7 +97,11 @@ impl<'a> ChannelTarget<'a> {
 
     /// Sends the commands to the worker that owns the channel.
     pub async fn submit(self, node: &dyn Node, commands: Vec<pb::Command>) -> Result<(), NodeError> {
-        if self.is_person() { node.change_user(self.id, commands).await } else { node.change_channel(base_id(self.id), commands).await }
+        if self.is_person() {
+            node.change_user(self.id, commands).await
+        } else {
+            node.change_channel(base_id(self.id), commands).await
+        }
     }
 
     /// Reads the stored row, if there is one. Expired bans and mutes are removed from the result.
@@ -104,7 +112,10 @@ impl<'a> ChannelTarget<'a> {
             return Err(wk_rpc::CallError::from(error).into());
         }
         // A row that does not decode is treated as absent: the next write replaces it.
-        Ok(response.value.and_then(|bytes| pb::ChannelInfoRow::decode(&*bytes).ok()).map(|row| row.without_expired(unix_ms())))
+        Ok(response
+            .value
+            .and_then(|bytes| pb::ChannelInfoRow::decode(&*bytes).ok())
+            .map(|row| row.without_expired(unix_ms())))
     }
 }
 
@@ -224,12 +235,16 @@ pub async fn delete(node: &dyn Node, request: ChannelDelete) -> Result<Status, A
         return Ok(Status::OK);
     }
     let _permit = crate::restrictions::lock_row(target.id()).await;
-    let Some(mut row) = target.read_info(node).await.map_err(|err| internal_error("查询频道信息失败！", &err))? else {
+    let Some(mut row) = target.read_info(node).await.map_err(|err| internal_error("查询频道信息失败！", &err))?
+    else {
         return Ok(Status::OK);
     };
     row.disband = true;
     row.updated_at_ms = unix_ms();
-    target.submit(node, vec![target.put_command(&row)]).await.map_err(|err| internal_error("更新频道信息失败！", &err))?;
+    target
+        .submit(node, vec![target.put_command(&row)])
+        .await
+        .map_err(|err| internal_error("更新频道信息失败！", &err))?;
     Ok(Status::OK)
 }
 
@@ -305,7 +320,12 @@ fn validate_clear(request: &ListClear) -> Result<(), ApiError> {
     Ok(())
 }
 
-async fn clear_list(node: &dyn Node, request: &ListClear, list: pb::List, error_text: &'static str) -> Result<Status, ApiError> {
+async fn clear_list(
+    node: &dyn Node,
+    request: &ListClear,
+    list: pb::List,
+    error_text: &'static str,
+) -> Result<Status, ApiError> {
     let target = ChannelTarget::new(&request.channel_id, request.channel_type)?;
     target.submit(node, vec![target.clear_command(list)]).await.map_err(|err| internal_error(error_text, &err))?;
     Ok(Status::OK)

@@ -1,4 +1,5 @@
-//! Information about the client of a request: its address, also behind a proxy, the node to which it is connected, and whether it has authenticated.
+//! Information about the client of a request: its address, also behind a proxy, the node to which it is connected, and
+//! whether it has authenticated.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -8,7 +9,8 @@ use axum::http::{Extensions, HeaderMap};
 use wk_config::Network;
 use wk_types::NodeId;
 
-/// Address of the client, for routes that need it. For a request that another node forwarded, it is the client's address as that node sees it.
+/// Address of the client, for routes that need it. For a request that another node forwarded, it is the client's
+/// address as that node sees it.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerAddr(pub SocketAddr);
 
@@ -26,19 +28,22 @@ impl AuthFlag {
     }
 }
 
-/// Marks the client of this request as authenticated. If a port has too many connections, it closes those of unauthenticated clients first.
+/// Marks the client of this request as authenticated. If a port has too many connections, it closes those of
+/// unauthenticated clients first.
 pub fn mark_authenticated(extensions: &Extensions) {
     if let Some(flag) = extensions.get::<AuthFlag>() {
         flag.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// Trusted proxies: those on this machine, and those of `proxyProtocol.trusted`. Forwarding headers from other peers are ignored.
+/// Trusted proxies: those on this machine, and those of `proxyProtocol.trusted`. Forwarding headers from other peers
+/// are ignored.
 #[derive(Debug, Clone, Default)]
 pub struct TrustedProxies(Arc<[Network]>);
 
 impl TrustedProxies {
-    /// Parses `proxyProtocol.trusted`. Invalid networks are ignored here, because the gateway refuses to start with them.
+    /// Parses `proxyProtocol.trusted`. Invalid networks are ignored here, because the gateway refuses to start with
+    /// them.
     pub fn parse(trusted: &[String]) -> Self {
         Self(trusted.iter().filter_map(|text| text.parse().ok()).collect())
     }

@@ -1,8 +1,8 @@
-//! Responses of the `/cluster` routes, for management tools (`docs/protocol/http.md` §11). They describe only the serving node, even if the cluster has
-//! more.
+//! Responses of the `/cluster` routes, for management tools (`docs/protocol/http.md` §11). They describe only the
+//! serving node, even if the cluster has more.
 //!
-//! A *slot* of the original server is called a *bucket* here: one hash partition of all keys. Many buckets share one replicated log, so they show the
-//! same term and log index. A channel has no log and no leader of its own.
+//! A *slot* of the original server is called a *bucket* here: one hash partition of all keys. Many buckets share one
+//! replicated log, so they show the same term and log index. A channel has no log and no leader of its own.
 
 pub mod channels;
 pub mod messages;
@@ -16,7 +16,8 @@ use wk_types::{BUCKETS, Bucket};
 use crate::config::Config;
 use crate::conversations::ReadPermits;
 use crate::dto::{
-    ClusterInfo, Counted, InfoNode, InfoSlot, LogLine, LogPage, Migrate, NodeLine, SlotLine, SlotPart, SlotReplica, SlotState, Status,
+    ClusterInfo, Counted, InfoNode, InfoSlot, LogLine, LogPage, Migrate, NodeLine, SlotLine, SlotPart, SlotReplica,
+    SlotState, Status,
 };
 use crate::error::{ApiError, internal_error};
 use crate::node::Node;
@@ -88,7 +89,12 @@ pub fn node_from_config(config: &Config) -> NodeLine {
 pub async fn node(services: Services<'_>) -> Result<NodeLine, ApiError> {
     let group = RaftGroups::fetch(services.monitor).await?.config_group();
     let uptime = uptime(&services.monitor.metrics().await, unix_ms());
-    Ok(NodeLine { term: Some(group.term), uptime: Some(uptime), config_version: Some(group.applied), ..node_from_config(services.config) })
+    Ok(NodeLine {
+        term: Some(group.term),
+        uptime: Some(uptime),
+        config_version: Some(group.applied),
+        ..node_from_config(services.config)
+    })
 }
 
 /// `GET /cluster/info`.
@@ -204,8 +210,11 @@ pub async fn log(services: Services<'_>, slot: Option<&str>, page: pb::LogReques
         Some(slot) => RaftGroups::fetch(services.monitor).await?.slot_group(parse_slot_id(slot)?).id,
         None => 0,
     };
-    let reply =
-        services.monitor.raft_log(pb::LogRequest { group, ..page }).await.map_err(|err| internal_error("leader not found", &err))?;
+    let reply = services
+        .monitor
+        .raft_log(pb::LogRequest { group, ..page })
+        .await
+        .map_err(|err| internal_error("leader not found", &err))?;
     let to_entry = |entry: pb::LogEntry| LogLine {
         id: entry.index.to_string(),
         index: entry.index,
@@ -251,7 +260,11 @@ fn reject_migration(config: &Config, request: &Migrate) -> Result<Status, ApiErr
 
 /// `POST /cluster/channels/{id}/{type}/start` and `…/stop`.
 pub fn set_channel_running(running: bool) -> Result<Status, ApiError> {
-    if running { Ok(Status::OK) } else { Err(ApiError::bad_request("a channel cannot be stopped; ban it with /channel/info")) }
+    if running {
+        Ok(Status::OK)
+    } else {
+        Err(ApiError::bad_request("a channel cannot be stopped; ban it with /channel/info"))
+    }
 }
 
 /// Slot of a key.

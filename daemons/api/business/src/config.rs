@@ -33,8 +33,8 @@ pub struct Config {
     pub wss_addr: String,
     /// `external.tlsAddr`, empty when off.
     pub tls_addr: String,
-    /// Set if one of the four addresses above uses the machine's IP address, which may change. The addresses are then computed again for each
-    /// request.
+    /// Set if one of the four addresses above uses the machine's IP address, which may change. The addresses are then
+    /// computed again for each request.
     pub dynamic_addrs: Option<Arc<wk_config::Config>>,
     /// `intranet.tcpAddr`.
     pub intranet_tcp_addr: String,
@@ -46,7 +46,8 @@ pub struct Config {
     pub datasource_pulls: Vec<wk_config::Pull>,
     /// `hooks.beforeSend`, without its secrets.
     pub before_send: wk_config::BeforeSend,
-    /// `conversation.userMaxCount`: maximum number of conversations that a user sees. The ones with the newest messages are shown.
+    /// `conversation.userMaxCount`: maximum number of conversations that a user sees. The ones with the newest messages
+    /// are shown.
     pub conversations_max: usize,
     /// `disableCMDMessageSync`: users get no offline commands.
     pub commands_off: bool,
@@ -139,7 +140,8 @@ impl Config {
     /// Reads the settings of the api.
     ///
     /// # Errors
-    /// [`ConfigError`] when the address of a webhook or of the datasource is invalid. Starting without a webhook would silently lose events.
+    /// [`ConfigError`] when the address of a webhook or of the datasource is invalid. Starting without a webhook would
+    /// silently lose events.
     pub fn new(config: &wk_config::Config) -> Result<Self, ConfigError> {
         let machine_ip = wk_config::machine_ip();
         let client_addrs = config.advertised_addrs(machine_ip);
@@ -189,7 +191,10 @@ impl Config {
             demo: config.demo.on.then(|| DemoConfig {
                 addr: config.demo.addr.0,
                 allow_kill: config.demo.kill,
-                gateway: SocketAddr::new(config.ws_addr.connect_ip(IpAddr::V4(Ipv4Addr::LOCALHOST)), config.ws_addr.port()),
+                gateway: SocketAddr::new(
+                    config.ws_addr.connect_ip(IpAddr::V4(Ipv4Addr::LOCALHOST)),
+                    config.ws_addr.port(),
+                ),
                 needs_proxy_header: config.proxy_protocol.mode == wk_config::ProxyMode::Required,
             }),
             clients: config.clients.clone(),
@@ -234,8 +239,13 @@ fn cluster_addr(config: &wk_config::Cluster, machine_ip: IpAddr) -> String {
 }
 
 pub fn validate_url(key: &str, value: &str) -> Result<String, ConfigError> {
-    let is_valid = reqwest::Url::parse(value).is_ok_and(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
-    if is_valid { Ok(value.to_owned()) } else { Err(ConfigError::InvalidUrl { key: key.to_owned(), value: value.to_owned() }) }
+    let is_valid =
+        reqwest::Url::parse(value).is_ok_and(|url| matches!(url.scheme(), "http" | "https") && url.has_host());
+    if is_valid {
+        Ok(value.to_owned())
+    } else {
+        Err(ConfigError::InvalidUrl { key: key.to_owned(), value: value.to_owned() })
+    }
 }
 
 #[cfg(test)]
@@ -246,7 +256,8 @@ mod tests {
 
     #[test]
     fn client_addrs_are_derived_from_listen_addrs() {
-        let mut config = wk_config::Config { addr: ListenAddr("127.0.0.1:5100".parse().unwrap()), ..wk_config::Config::default() };
+        let mut config =
+            wk_config::Config { addr: ListenAddr("127.0.0.1:5100".parse().unwrap()), ..wk_config::Config::default() };
         config.external.ws_addr = "wss://im.example.com/ws".into();
         let api = Config::new(&config).unwrap();
         assert_eq!((api.tcp_addr.as_str(), api.ws_addr.as_str()), ("127.0.0.1:5100", "wss://im.example.com/ws"));

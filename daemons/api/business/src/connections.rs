@@ -35,13 +35,20 @@ pub async fn list(monitor: &dyn Monitor, node: NodeId, query: ConnzQuery) -> Res
     // All connections before `offset` may be on one gateway. So each gateway returns its first `offset + limit`
     // connections, and the page is cut from the merged list.
     let limit_per_gateway = page_end.min(CONNECTIONS_OFFSET_MAX);
-    let request =
-        pb::ConnectionsRequest { uid, sort: sort.into(), descending, limit: limit_per_gateway, ..pb::ConnectionsRequest::default() };
+    let request = pb::ConnectionsRequest {
+        uid,
+        sort: sort.into(),
+        descending,
+        limit: limit_per_gateway,
+        ..pb::ConnectionsRequest::default()
+    };
     let replies = monitor.connections(request).await.map_err(|err| internal_error("获取连接失败！", &err))?;
     // A gateway that returned the maximum may have more connections.
     let is_truncated = replies.iter().any(|reply| reply.connections.len() >= CONNECTIONS_OFFSET_MAX as usize);
     if page_end > CONNECTIONS_OFFSET_MAX && is_truncated {
-        return Err(ApiError::Refused(format!("offset + limit is at most {CONNECTIONS_OFFSET_MAX}: narrow the list with uid").into()));
+        return Err(ApiError::Refused(
+            format!("offset + limit is at most {CONNECTIONS_OFFSET_MAX}: narrow the list with uid").into(),
+        ));
     }
     let total = replies.iter().map(|reply| reply.total).sum();
     let now_ms = unix_ms();
@@ -73,7 +80,12 @@ fn parse_sort_key(key: &str) -> (pb::SortBy, bool) {
 }
 
 /// Merges the sorted lists of several gateways and returns one page.
-pub fn merge_page(replies: Vec<pb::ConnectionsReply>, descending: bool, offset: u32, limit: u32) -> Vec<pb::Connection> {
+pub fn merge_page(
+    replies: Vec<pb::ConnectionsReply>,
+    descending: bool,
+    offset: u32,
+    limit: u32,
+) -> Vec<pb::Connection> {
     let mut all: Vec<pb::Connection> = replies.into_iter().flat_map(|reply| reply.connections).collect();
     all.sort_by_key(|conn| (conn.rank, conn.conn));
     if descending {
@@ -122,7 +134,12 @@ fn format_device(flag: u32, level: u32) -> String {
 }
 
 /// `POST /conn/kick`, and `/conn/remove` (`silent`). COMPAT: a missing connection is no error.
-pub async fn close(monitor: &dyn Monitor, node: NodeId, request: ConnectionEnd, silent: bool) -> Result<Status, ApiError> {
+pub async fn close(
+    monitor: &dyn Monitor,
+    node: NodeId,
+    request: ConnectionEnd,
+    silent: bool,
+) -> Result<Status, ApiError> {
     let is_this_node = |id: u64| id == 0 || id == u64::from(node.0);
     if !is_this_node(request.op_node_id) {
         return Err(ApiError::bad_request("node not found"));
@@ -158,7 +175,10 @@ mod tests {
     fn merges_pages_of_several_gateways_in_order() {
         let reply = |conns: &[(u64, u64)]| pb::ConnectionsReply {
             total: 0,
-            connections: conns.iter().map(|(rank, conn)| pb::Connection { rank: *rank, conn: *conn, ..Default::default() }).collect(),
+            connections: conns
+                .iter()
+                .map(|(rank, conn)| pb::Connection { rank: *rank, conn: *conn, ..Default::default() })
+                .collect(),
             traffic: None,
         };
         let page = |descending, offset, limit| {
@@ -170,7 +190,13 @@ mod tests {
 
     #[test]
     fn connection_info_matches_the_original() {
-        let conn = pb::Connection { conn: 23 << 54 | 7, peer: "[::1]:80".into(), up_ms: 61_000, device_level: 1, ..Default::default() };
+        let conn = pb::Connection {
+            conn: 23 << 54 | 7,
+            peer: "[::1]:80".into(),
+            up_ms: 61_000,
+            device_level: 1,
+            ..Default::default()
+        };
         let info = describe_conn(conn, NodeId(23), 5_999);
         assert_eq!((info.id, info.ip.as_str(), info.port, info.uptime.as_str()), (7, "::1", 80, "1m1s"));
         assert_eq!((info.device.as_str(), info.last_activity.as_str()), ("App(主)", "1970-01-01T00:00:05Z"));

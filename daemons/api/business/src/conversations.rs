@@ -1,7 +1,7 @@
 //! Conversations of a user: the list, unread messages, and changes by the user (`docs/protocol/http.md` §8).
 //!
-//! Only positions are stored. Unread messages are counted for each request. Positions only grow, and the larger one wins. Changes are therefore
-//! idempotent and may arrive in any order, so they go to the cluster directly.
+//! Only positions are stored. Unread messages are counted for each request. Positions only grow, and the larger one
+//! wins. Changes are therefore idempotent and may arrive in any order, so they go to the cluster directly.
 
 mod permits;
 pub mod readers;
@@ -79,7 +79,8 @@ pub fn with_channel_key(row: pb::Conversation) -> Option<(ChannelKey, pb::Conver
     Some((to_channel_key(row.channel.as_ref()?), row))
 }
 
-/// Reads the conversations of a user with their channels, in key order. It reads page by page, because a user may have any number of them.
+/// Reads the conversations of a user with their channels, in key order. It reads page by page, because a user may have
+/// any number of them.
 pub(crate) struct ConversationPager<'a> {
     node: &'a dyn Node,
     uid: &'a str,
@@ -109,8 +110,8 @@ impl<'a> ConversationPager<'a> {
         Ok(Some(rows))
     }
 
-    /// Reads the remaining pages, and returns the `count` newest conversations for messages that are `filter`, newest first. `first_page`: rows that
-    /// were already read.
+    /// Reads the remaining pages, and returns the `count` newest conversations for messages that are `filter`, newest
+    /// first. `first_page`: rows that were already read.
     async fn collect_newest(
         mut self,
         first_page: Vec<(ChannelKey, pb::Conversation)>,
@@ -131,25 +132,37 @@ impl<'a> ConversationPager<'a> {
     }
 }
 
-/// Reads the conversations that have new messages, in one request and in key order. `None`: the cluster daemon refused the request, so the caller has
-/// to read all conversations.
-pub async fn changed_conversations(node: &dyn Node, request: pb::NewsRequest) -> Result<Option<Vec<pb::News>>, NodeError> {
-    let reply_bytes =
-        |reply: &pb::NewsReply| reply.news.iter().filter_map(|changed| changed.recent.as_ref()).map(|recent| recent.records.len()).sum();
+/// Reads the conversations that have new messages, in one request and in key order. `None`: the cluster daemon refused
+/// the request, so the caller has to read all conversations.
+pub async fn changed_conversations(
+    node: &dyn Node,
+    request: pb::NewsRequest,
+) -> Result<Option<Vec<pb::News>>, NodeError> {
+    let reply_bytes = |reply: &pb::NewsReply| {
+        reply.news.iter().filter_map(|changed| changed.recent.as_ref()).map(|recent| recent.records.len()).sum()
+    };
     match memory_budget::read(|| node.changed_conversations(request.clone()), reply_bytes).await {
         Ok(reply) => Ok(Some(reply.news)),
-        // The user has too many conversations, or has the uid of an erased user. UNTIL 0.4: a cluster daemon of an earlier release rejects every such
-        // request.
+        // The user has too many conversations, or has the uid of an erased user. UNTIL 0.4: a cluster daemon of an
+        // earlier release rejects every such request.
         Err(NodeError::Cluster(err)) if matches!(err.code(), pb::Code::TooLarge | pb::Code::Rejected) => Ok(None),
         Err(err) => Err(err),
     }
 }
 
 /// Reads the heads of the channels of these conversations, in the same order.
-async fn load_entries(node: &dyn Node, uid: &str, rows: Vec<(ChannelKey, pb::Conversation)>) -> Result<Vec<ConversationEntry>, NodeError> {
+async fn load_entries(
+    node: &dyn Node,
+    uid: &str,
+    rows: Vec<(ChannelKey, pb::Conversation)>,
+) -> Result<Vec<ConversationEntry>, NodeError> {
     let floor = |(_, row): &(ChannelKey, pb::Conversation)| row.read.max(row.deleted);
     let heads = read_recent(node, &rows, |row| head_query(uid, &row.0, floor(row)), 0).await?;
-    let to_entry = |((channel, row), recent): (_, pb::Recent)| ConversationEntry { channel, row, head: recent.head.unwrap_or_default() };
+    let to_entry = |((channel, row), recent): (_, pb::Recent)| ConversationEntry {
+        channel,
+        row,
+        head: recent.head.unwrap_or_default(),
+    };
     Ok(rows.into_iter().zip(heads).map(to_entry).collect())
 }
 
@@ -157,8 +170,8 @@ pub fn head_query(uid: &str, channel: &ChannelKey, floor: u32) -> pb::HeadOf {
     pb::HeadOf { channel: Some(channel_ref(channel)), uid: uid.to_owned(), floor, ..pb::HeadOf::default() }
 }
 
-/// Reads heads and newest messages of any number of channels, in the same order. Once the response exceeds [`memory_budget::response_bytes_max`], each further
-/// channel gets at most one message.
+/// Reads heads and newest messages of any number of channels, in the same order. Once the response exceeds
+/// [`memory_budget::response_bytes_max`], each further channel gets at most one message.
 pub async fn read_recent<T: Sync>(
     node: &dyn Node,
     channels: &[T],
@@ -168,7 +181,12 @@ pub async fn read_recent<T: Sync>(
     let mut found: Vec<pb::Recent> = Vec::with_capacity(channels.len());
     let mut bytes = 0_usize;
     while let Some(rest) = channels.get(found.len()..).filter(|rest| !rest.is_empty()) {
-        let read = || node.recent_messages(rest.iter().take(HEADS_PER_QUERY).map(&to_head_query).collect(), limit_for_size(limit, bytes));
+        let read = || {
+            node.recent_messages(
+                rest.iter().take(HEADS_PER_QUERY).map(&to_head_query).collect(),
+                limit_for_size(limit, bytes),
+            )
+        };
         let page = memory_budget::read(read, |page: &Vec<pb::Recent>| records_bytes(page)).await?;
         if page.is_empty() {
             return Err(CallError::Mismatch.into());
@@ -208,14 +226,22 @@ pub async fn list_channels(
         .collect_newest(Vec::new(), conversations_max, |_| true)
         .await
         .map_err(|err| internal_error(READ_FAILED, &err))?;
-    let channel = |entry: ConversationEntry| InternalChannel { channel_id: entry.channel.id.into(), channel_type: entry.channel.kind.0 };
+    let channel = |entry: ConversationEntry| InternalChannel {
+        channel_id: entry.channel.id.into(),
+        channel_type: entry.channel.kind.0,
+    };
     Ok(entries.into_iter().map(channel).collect())
 }
 
-/// The newest [`CONVERSATIONS_MAX`] conversations of a user for operators, except those that are only for commands. A metric counts the lists that
-/// leave older ones out.
-pub async fn list_newest(node: &dyn Node, permits: &ReadPermits, uid: &str) -> Result<Vec<ConversationEntry>, NodeError> {
-    let mut entries = ConversationPager::new(node, uid).collect_newest(Vec::new(), CONVERSATIONS_MAX + 1, |_| true).await?;
+/// The newest [`CONVERSATIONS_MAX`] conversations of a user for operators, except those that are only for commands. A
+/// metric counts the lists that leave older ones out.
+pub async fn list_newest(
+    node: &dyn Node,
+    permits: &ReadPermits,
+    uid: &str,
+) -> Result<Vec<ConversationEntry>, NodeError> {
+    let mut entries =
+        ConversationPager::new(node, uid).collect_newest(Vec::new(), CONVERSATIONS_MAX + 1, |_| true).await?;
     if entries.len() > CONVERSATIONS_MAX {
         entries.pop();
         permits.count_truncated();
@@ -230,12 +256,14 @@ pub async fn clear_unread(node: &dyn Node, request: ClearUnread) -> Result<Statu
     advance_read_seq(node, &request.uid, &channel, 0, None, pb::How::Change).await.map(|_| Status::OK)
 }
 
-/// `POST /conversations/setUnread`: sets the number of unread messages, or the newest sequence that the user has seen. COMPAT: the number can only
-/// be lowered.
+/// `POST /conversations/setUnread`: sets the number of unread messages, or the newest sequence that the user has seen.
+/// COMPAT: the number can only be lowered.
 pub async fn set_unread(node: &dyn Node, request: SetUnread) -> Result<Status, ApiError> {
     check_uid(&request.uid, "UID cannot be empty")?;
     let channel = resolve_channel(&request.uid, &request.channel_id, request.channel_type)?;
-    advance_read_seq(node, &request.uid, &channel, request.unread, request.read_to_msg_seq, pb::How::Change).await.map(|_| Status::OK)
+    advance_read_seq(node, &request.uid, &channel, request.unread, request.read_to_msg_seq, pb::How::Change)
+        .await
+        .map(|_| Status::OK)
 }
 
 /// `POST /conversations/delete`: hides the conversation until there is a newer message.
@@ -248,16 +276,19 @@ pub async fn delete(node: &dyn Node, request: DeleteConversation) -> Result<Stat
 /// Like [`delete`], for a channel that the user may read.
 pub async fn delete_for_user(node: &dyn Node, uid: &str, channel: &ChannelKey) -> Result<Status, ApiError> {
     let last_seq = read_head_and_row(node, uid, channel, 0).await.map_err(|err| internal_error(INTERNAL, &err))?.0.last;
-    let deletion =
-        pb::ConversationChange { deleted: Some(last_seq), how: user_change_mode(channel).into(), ..pb::ConversationChange::default() };
+    let deletion = pb::ConversationChange {
+        deleted: Some(last_seq),
+        how: user_change_mode(channel).into(),
+        ..pb::ConversationChange::default()
+    };
     if last_seq > 0 {
         propose_change(node, uid, channel, deletion).await?;
     }
     Ok(Status::OK)
 }
 
-/// Like [`set_unread`], for a channel that the user may read. `seen_seq` has the meaning of `read_to_msg_seq`. Returns the number of unread messages if
-/// the read position has moved.
+/// Like [`set_unread`], for a channel that the user may read. `seen_seq` has the meaning of `read_to_msg_seq`. Returns
+/// the number of unread messages if the read position has moved.
 pub async fn mark_read_for_user(
     node: &dyn Node,
     uid: &str,
@@ -265,15 +296,22 @@ pub async fn mark_read_for_user(
     unread: i64,
     seen_seq: Option<u32>,
 ) -> Result<Option<u32>, ApiError> {
-    let Some(read_seq) = advance_read_seq(node, uid, channel, unread, seen_seq, user_change_mode(channel)).await? else { return Ok(None) };
+    let Some(read_seq) = advance_read_seq(node, uid, channel, unread, seen_seq, user_change_mode(channel)).await?
+    else {
+        return Ok(None);
+    };
     let head = pb::Query { of: Some(pb::query::Of::Head(head_query(uid, channel, read_seq.max(*deleted_seq)))) };
-    let head = lookup_all(node, vec![head]).await.map_err(|err| internal_error(INTERNAL, &err))?.pop().and_then(|response| response.head);
+    let head = lookup_all(node, vec![head])
+        .await
+        .map_err(|err| internal_error(INTERNAL, &err))?
+        .pop()
+        .and_then(|response| response.head);
     Ok(Some(ReadPosition { read_seq, deleted_seq: *deleted_seq }.unread_count(&head.unwrap_or_default())))
 }
 
-/// Whether a change by the user may create the conversation. In a personal chat it may, because the conversation may not be stored yet. In other
-/// channels, users get the conversation when they become members. In these channels a change must not create it, because the user may be leaving the
-/// channel at this moment.
+/// Whether a change by the user may create the conversation. In a personal chat it may, because the conversation may
+/// not be stored yet. In other channels, users get the conversation when they become members. In these channels a
+/// change must not create it, because the user may be leaving the channel at this moment.
 fn user_change_mode(channel: &ChannelKey) -> pb::How {
     if channel.kind == ChannelType::PERSON { pb::How::Change } else { pb::How::IfPresent }
 }
@@ -282,7 +320,8 @@ fn check_uid(uid: &str, error_text: &'static str) -> Result<(), ApiError> {
     if uid.is_empty() { Err(ApiError::bad_request(error_text)) } else { Ok(()) }
 }
 
-/// Moves the read position forward to `seen_seq`, or so that `unread` messages stay unread. Returns the new position if it has moved.
+/// Moves the read position forward to `seen_seq`, or so that `unread` messages stay unread. Returns the new position if
+/// it has moved.
 async fn advance_read_seq(
     node: &dyn Node,
     uid: &str,
@@ -292,11 +331,13 @@ async fn advance_read_seq(
     how: pb::How,
 ) -> Result<Option<u32>, ApiError> {
     let unread_count = u32::try_from(unread.max(0)).unwrap_or(u32::MAX);
-    let (head, row) = read_head_and_row(node, uid, channel, unread_count).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let (head, row) =
+        read_head_and_row(node, uid, channel, unread_count).await.map_err(|err| internal_error(INTERNAL, &err))?;
     let read_seq = seen_seq.map_or_else(|| read_seq_for_unread(&head, unread), |seen_seq| seen_seq.min(head.last));
     // If there is no conversation, `IfPresent` changes nothing.
     let old_read_seq = row.as_ref().map_or(0, |row| row.read);
-    let has_moved = row.map_or(read_seq > 0 && how != pb::How::IfPresent, |row| read_seq > row.read.min(row.seen.unwrap_or(row.read)));
+    let has_moved = row
+        .map_or(read_seq > 0 && how != pb::How::IfPresent, |row| read_seq > row.read.min(row.seen.unwrap_or(row.read)));
     if has_moved {
         propose_change(
             node,
@@ -309,8 +350,8 @@ async fn advance_read_seq(
     Ok(has_moved.then_some(read_seq.max(old_read_seq)))
 }
 
-/// Reads the head of a channel and the user's conversation. The head also has the first sequence of the last `newest_count` messages. A command log
-/// appears empty: commands cannot be marked as read or deleted here.
+/// Reads the head of a channel and the user's conversation. The head also has the first sequence of the last
+/// `newest_count` messages. A command log appears empty: commands cannot be marked as read or deleted here.
 async fn read_head_and_row(
     node: &dyn Node,
     uid: &str,
@@ -341,8 +382,14 @@ pub async fn lookup_all(node: &dyn Node, queries: Vec<pb::Query>) -> Result<Vec<
     }
 }
 
-async fn propose_change(node: &dyn Node, uid: &str, channel: &ChannelKey, change: pb::ConversationChange) -> Result<(), ApiError> {
-    // A user on the deny list still has the conversation for commands. This change must not enable it for ordinary messages again.
+async fn propose_change(
+    node: &dyn Node,
+    uid: &str,
+    channel: &ChannelKey,
+    change: pb::ConversationChange,
+) -> Result<(), ApiError> {
+    // A user on the deny list still has the conversation for commands. This change must not enable it for ordinary
+    // messages again.
     let kinds = if change.how() == pb::How::IfPresent { pb::Kinds::Unspecified } else { pb::Kinds::Chat }.into();
     let change = pb::ConversationChange { uid: uid.to_owned(), channel: Some(channel_ref(channel)), kinds, ..change };
     let command = pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) };

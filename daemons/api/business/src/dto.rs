@@ -117,7 +117,8 @@ pub struct SentMessage {
     pub message_id: i64,
     /// The id as text, for programs that round large numbers, such as JavaScript. The original does not have it.
     pub message_idstr: String,
-    /// Reason code of a refusal, as in SENDACK. A refused message is neither stored nor sent. Missing when the message was accepted.
+    /// Reason code of a refusal, as in SENDACK. A refused message is neither stored nor sent. Missing when the message
+    /// was accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<u8>,
 }

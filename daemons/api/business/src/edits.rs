@@ -15,7 +15,10 @@ use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
 
 use crate::access::{ChannelView, to_unavailable};
-use crate::dto::{Blob, MessageSend, MessageUpdate, MessageUpdates, RequestedId, SendHeader, UpdatedMessage, UpdatedMessages, WithData};
+use crate::dto::{
+    Blob, MessageSend, MessageUpdate, MessageUpdates, RequestedId, SendHeader, UpdatedMessage, UpdatedMessages,
+    WithData,
+};
 use crate::error::{ApiError, Code};
 use crate::events::append::find_stream;
 use crate::events::view::{fill_stream_state, read_status, stream_messages};
@@ -49,13 +52,21 @@ impl Author<'_> {
             return Err(coded_error(Code::NotYours, "only its author can edit this message"));
         }
         if self.is_edited_by_backend(stored_message) {
-            return Err(coded_error(Code::EditedByBackend, "a backend has edited or recalled this message, so you cannot edit it"));
+            return Err(coded_error(
+                Code::EditedByBackend,
+                "a backend has edited or recalled this message, so you cannot edit it",
+            ));
         }
         let age_s = u64::try_from(now_s.saturating_sub(stored_message.timestamp_s)).unwrap_or(0);
-        if age_s > self.edit_window.as_secs() { Err(coded_error(Code::TooLate, "this message is too old to be edited")) } else { Ok(()) }
+        if age_s > self.edit_window.as_secs() {
+            Err(coded_error(Code::TooLate, "this message is too old to be edited"))
+        } else {
+            Ok(())
+        }
     }
 
-    /// Whether a backend made the last edit. Edits from before feature level 7 do not say who made them; of those, only a recall by somebody else counts.
+    /// Whether a backend made the last edit. Edits from before feature level 7 do not say who made them; of those, only
+    /// a recall by somebody else counts.
     fn is_edited_by_backend(self, stored_message: &StoredMessage<'_>) -> bool {
         match stored_message.last_edit.map(|last_edit| last_edit.change) {
             Some(MessageChange::Unspecified) => {
@@ -86,15 +97,17 @@ impl Recall {
             revoke: serde_json::Value,
             revoker: serde_json::Value,
         }
-        let fields = serde_json::from_slice::<Fields>(payload).ok().filter(|fields| fields.r#type == Self::TYPE || fields.revoke == 1)?;
+        let fields = serde_json::from_slice::<Fields>(payload)
+            .ok()
+            .filter(|fields| fields.r#type == Self::TYPE || fields.revoke == 1)?;
         Some(Self { revoker: fields.revoker.as_str().unwrap_or_default().to_owned() })
     }
 
     /// Encodes the payload.
     pub fn to_payload(&self) -> Vec<u8> {
         let (extra, revoker) = ([serde_json::json!({ "uid": self.revoker, "name": self.revoker })], &self.revoker);
-        let fields =
-            serde_json::json!({ "type": Self::TYPE, "content": "{0} recalled a message", "extra": extra, "revoke": 1, "revoker": revoker });
+        let fields = serde_json::json!({ "type": Self::TYPE, "content": "{0} recalled a message", "extra": extra,
+            "revoke": 1, "revoker": revoker });
         fields.to_string().into_bytes()
     }
 }
@@ -103,7 +116,8 @@ impl Recall {
 struct EditTarget {
     id: MessageId,
     seq: MessageSeq,
-    /// Refusal for a request that can only be a retry of the last edit. It applies if the request turns out to be a new one.
+    /// Refusal for a request that can only be a retry of the last edit. It applies if the request turns out to be a new
+    /// one.
     error_unless_retry: Option<ApiError>,
     /// Client number and state of the message's stream.
     stream: Option<(String, pb::Events)>,
@@ -113,7 +127,11 @@ struct EditTarget {
 ///
 /// # Errors
 /// [`ApiError`]. The request can be repeated.
-pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Author<'_>>) -> Result<WithData<UpdatedMessage>, ApiError> {
+pub async fn update(
+    node: &dyn Node,
+    request: MessageUpdate,
+    author: Option<Author<'_>>,
+) -> Result<WithData<UpdatedMessage>, ApiError> {
     let channel = resolve_log_strict(&request.login_uid, &request.channel_id, request.channel_type)?;
     let requested_id = request.message_idstr.unwrap_or(request.message_id);
     let expected_version = validate_request(&request, requested_id)?;
@@ -127,8 +145,9 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
     let EditTarget { id: message_id, seq: message_seq, error_unless_retry, stream } =
         find_editable(node, &channel, (requested_id, expected_version), author).await?;
     // After a timeout or between two keys, the backend could still add text to the message.
-    let stream_to_close =
-        stream.filter(|(_, events)| !events.is_ended_by_backend() && (events.has_ended() || Recall::parse(&request.payload.0).is_some()));
+    let stream_to_close = stream.filter(|(_, events)| {
+        !events.is_ended_by_backend() && (events.has_ended() || Recall::parse(&request.payload.0).is_some())
+    });
     let edit_request = pb::EditRequest {
         channel: Some(channel_ref(&channel)),
         message_seq: u32::try_from(message_seq).unwrap_or(u32::MAX),
@@ -140,7 +159,9 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
     let reply = node.edit(edit_request).await.map_err(to_unavailable(EDIT_FAILED))?;
     match reply.result() {
         pb::EditResult::Done => {}
-        pb::EditResult::Conflict => return Err(error_unless_retry.unwrap_or_else(|| version_conflict(reply.version, expected_version))),
+        pb::EditResult::Conflict => {
+            return Err(error_unless_retry.unwrap_or_else(|| version_conflict(reply.version, expected_version)));
+        }
         pb::EditResult::Missing => return Err(message_not_found()),
         pb::EditResult::Unspecified => return Err(to_unavailable(EDIT_FAILED)(CallError::Mismatch.into())),
     }
@@ -148,7 +169,15 @@ pub async fn update(node: &dyn Node, request: MessageUpdate, author: Option<Auth
     let channel_id = &*channel.id;
     let channel_type = channel.kind;
     let receivers = Receivers::NONE;
-    node.announce_edit(&EditNotice { updated_at_ms, message_id, message_seq, version, channel_type, channel_id, receivers });
+    node.announce_edit(&EditNotice {
+        updated_at_ms,
+        message_id,
+        message_seq,
+        version,
+        channel_type,
+        channel_id,
+        receivers,
+    });
     if let Some((client_msg_no, _)) = stream_to_close {
         close_stream(node, &channel, &client_msg_no).await.map_err(to_unavailable(EDIT_FAILED))?;
     }
@@ -173,12 +202,14 @@ async fn close_stream(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str
     Ok(())
 }
 
-/// Sends the command `syncMessageExtra`, after which the mobile SDKs fetch the edits of a channel. It is not stored, because they also fetch them
-/// when a chat is opened. An empty `sender` is the system account.
+/// Sends the command `syncMessageExtra`, after which the mobile SDKs fetch the edits of a channel. It is not stored,
+/// because they also fetch them when a chat is opened. An empty `sender` is the system account.
 pub async fn notify_mobile_sdks(node: &dyn Node, channel: &ChannelKey, sender: &str) {
     // The two users of a chat know it under different names. An empty list means all members.
     let commands: Vec<(Vec<String>, &str)> = match recipients(channel.kind, &channel.id) {
-        Recipients::Fixed(uids) => uids.into_iter().map(|uid| (vec![uid.to_owned()], channel_id_for_user(channel, uid))).collect(),
+        Recipients::Fixed(uids) => {
+            uids.into_iter().map(|uid| (vec![uid.to_owned()], channel_id_for_user(channel, uid))).collect()
+        }
         Recipients::Members(_) => vec![(Vec::new(), &channel.id)],
     };
     for (subscribers, channel_id) in commands {
@@ -190,7 +221,9 @@ pub async fn notify_mobile_sdks(node: &dyn Node, channel: &ChannelKey, sender: &
             channel_id: if subscribers.is_empty() { channel_id.to_owned() } else { String::new() },
             channel_type: if subscribers.is_empty() { channel.kind.0 } else { 0 },
             subscribers,
-            payload: Blob(serde_json::json!({ "type": 99, "cmd": "syncMessageExtra", "param": param }).to_string().into_bytes()),
+            payload: Blob(
+                serde_json::json!({ "type": 99, "cmd": "syncMessageExtra", "param": param }).to_string().into_bytes(),
+            ),
             ..MessageSend::default()
         };
         if let Err(err) = sending::send(node, request).await {
@@ -199,9 +232,14 @@ pub async fn notify_mobile_sdks(node: &dyn Node, channel: &ChannelKey, sender: &
     }
 }
 
-/// Id under which a user knows a chat of two. For an agent channel, that is the agent for its user, and the internal id for the agent.
+/// Id under which a user knows a chat of two. For an agent channel, that is the agent for its user, and the internal id
+/// for the agent.
 fn channel_id_for_user<'a>(channel: &'a ChannelKey, uid: &str) -> &'a str {
-    let agent = channel.id.strip_prefix(uid).and_then(|rest| rest.strip_prefix('@')).filter(|_| channel.kind == ChannelType::AGENT);
+    let agent = channel
+        .id
+        .strip_prefix(uid)
+        .and_then(|rest| rest.strip_prefix('@'))
+        .filter(|_| channel.kind == ChannelType::AGENT);
     agent.unwrap_or_else(|| external_id(channel.kind, &channel.id, "", uid))
 }
 
@@ -221,7 +259,8 @@ fn validate_request(request: &MessageUpdate, requested_id: RequestedId) -> Resul
         return Err(ApiError::Refused(format!("request_id: expected at most {REQUEST_ID_BYTES_MAX} bytes").into()));
     }
     let version = request.expected_version.0.and_then(|version| u32::try_from(version).ok());
-    version.ok_or(ApiError::bad_request("expected_version: expected the version of the message, \"0\" when it has none"))
+    version
+        .ok_or(ApiError::bad_request("expected_version: expected the version of the message, \"0\" when it has none"))
 }
 
 fn message_not_found() -> ApiError {
@@ -237,14 +276,20 @@ async fn find_editable(
 ) -> Result<EditTarget, ApiError> {
     let ids = resolve_ids(node, channel, &[requested_id], EDIT_FAILED).await;
     // The cluster did not respond, or the id could mean several messages.
-    let ids =
-        ids.map_err(|err| if err == ApiError::bad_request(EDIT_FAILED) { coded_error(Code::Unavailable, EDIT_FAILED) } else { err })?;
-    let request = pb::FindRequest { channel: Some(channel_ref(channel)), message_ids: ids, ..pb::FindRequest::default() };
+    let ids = ids.map_err(|err| {
+        if err == ApiError::bad_request(EDIT_FAILED) { coded_error(Code::Unavailable, EDIT_FAILED) } else { err }
+    })?;
+    let request =
+        pb::FindRequest { channel: Some(channel_ref(channel)), message_ids: ids, ..pb::FindRequest::default() };
     let to_api_error = to_unavailable(EDIT_FAILED);
-    let reply =
-        memory_budget::read(|| node.find(request.clone()), |reply: &pb::FindReply| reply.records.len()).await.map_err(&to_api_error)?;
-    let stored_message = StoredMessage::read_all(&reply.records).map_err(|_| to_api_error(CallError::Mismatch.into()))?;
-    let Some(found @ StoredMessage { message_seq, message, .. }) = stored_message.first() else { return Err(message_not_found()) };
+    let reply = memory_budget::read(|| node.find(request.clone()), |reply: &pb::FindReply| reply.records.len())
+        .await
+        .map_err(&to_api_error)?;
+    let stored_message =
+        StoredMessage::read_all(&reply.records).map_err(|_| to_api_error(CallError::Mismatch.into()))?;
+    let Some(found @ StoredMessage { message_seq, message, .. }) = stored_message.first() else {
+        return Err(message_not_found());
+    };
     let error_unless_retry = match author.and_then(|author| author.check_may_edit(found, unix_ms() / 1000).err()) {
         Some(too_late @ ApiError::Coded(Code::TooLate, _)) if expected < found.version() => Some(too_late),
         Some(refusal) => return Err(refusal),
@@ -254,11 +299,13 @@ async fn find_editable(
     if expected > found.version() {
         return Err(version_conflict(found.version(), expected));
     }
-    // Only commands and streams of backends count. Otherwise a user could set a flag, so that no moderator can recall the message.
+    // Only commands and streams of backends count. Otherwise a user could set a flag, so that no moderator can recall
+    // the message.
     if message.flags & SYNC_ONCE != 0 && message.client_seq == 0 {
         return Err(coded_error(Code::MessageNotUpdatable, "commands cannot be edited"));
     }
-    let is_stream = message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty() && message.client_seq == 0;
+    let is_stream =
+        message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty() && message.client_seq == 0;
     let mut stream = None;
     if is_stream {
         let events = read_status(node, channel, message.client_msg_no).await.map_err(&to_api_error)?;
@@ -290,11 +337,13 @@ pub async fn list_for_view(
     request: MessageUpdates,
     ChannelView { channel, deleted_seq }: &ChannelView,
 ) -> Result<UpdatedMessages, ApiError> {
-    // The epoch changes when a backup is restored. A client with another epoch may have edits that the restored backup lacks.
+    // The epoch changes when a backup is restored. A client with another epoch may have edits that the restored backup
+    // lacks.
     let epoch = node.content_epoch();
     let client_cursor = request.update_cursor;
     let to_api_error = to_unavailable(READ_FAILED);
-    let cursor = client_cursor.after_ms.filter(|_| client_cursor.epoch.is_none_or(|client_epoch| client_epoch == epoch));
+    let cursor =
+        client_cursor.after_ms.filter(|_| client_cursor.epoch.is_none_or(|client_epoch| client_epoch == epoch));
     let after_ms = i64::try_from(cursor.unwrap_or(0)).unwrap_or(i64::MAX);
     let limit = match (cursor, request.limit) {
         (None, _) => 0,
@@ -305,9 +354,12 @@ pub async fn list_for_view(
     let reply = if node.feature_level() < EDITS {
         pb::EditedReply { last_ms: after_ms, ..pb::EditedReply::default() }
     } else {
-        memory_budget::read(|| node.edited_messages(edited_request.clone()), |reply: &pb::EditedReply| reply.records.len())
-            .await
-            .map_err(&to_api_error)?
+        memory_budget::read(
+            || node.edited_messages(edited_request.clone()),
+            |reply: &pb::EditedReply| reply.records.len(),
+        )
+        .await
+        .map_err(&to_api_error)?
     };
     let mut updates = decode_page(channel, &reply.records).map_err(&to_api_error)?;
     let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel).await.map_err(&to_api_error)?;
@@ -339,25 +391,38 @@ mod tests {
             payload: b"x",
         };
         let stored_message = StoredMessage { message_seq: 1, timestamp_s: 1000, message, last_edit: None };
-        let check_stored =
-            |uid: &str, now_s: i64, stored_message: &StoredMessage<'_>| match (Author { uid, edit_window: Duration::from_secs(60) })
-                .check_may_edit(stored_message, now_s)
-            {
-                Err(ApiError::Coded(code, _)) => Some(code),
-                other => other.err().map(|err| panic!("{err}")),
-            };
+        let check_stored = |uid: &str, now_s: i64, stored_message: &StoredMessage<'_>| match (Author {
+            uid,
+            edit_window: Duration::from_secs(60),
+        })
+        .check_may_edit(stored_message, now_s)
+        {
+            Err(ApiError::Coded(code, _)) => Some(code),
+            other => other.err().map(|err| panic!("{err}")),
+        };
         let check = |uid: &str, now_s: i64| check_stored(uid, now_s, &stored_message);
-        assert_eq!([check("ann", 1060), check("ann", 1061), check("ben", 1000)], [None, Some(Code::TooLate), Some(Code::NotYours)]);
+        assert_eq!(
+            [check("ann", 1060), check("ann", 1061), check("ben", 1000)],
+            [None, Some(Code::TooLate), Some(Code::NotYours)]
+        );
         assert_eq!(check("ann", 900), None, "the clock of another node");
         let by_backend = StoredMessage { message: Message { client_seq: 0, ..message }, ..stored_message };
-        assert_eq!(check_stored("ann", 1000, &by_backend), Some(Code::NotYours), "a backend wrote it in the name of ann");
+        assert_eq!(
+            check_stored("ann", 1000, &by_backend),
+            Some(Code::NotYours),
+            "a backend wrote it in the name of ann"
+        );
         let check_after_edit = |change, revoker: &str| {
             let payload = Recall { revoker: revoker.into() }.to_payload();
             let edited = Some(EditInfo { version: 1, time_ms: 0, request_hash: 0, change });
             check_stored(
                 "ann",
                 1000,
-                &StoredMessage { message: Message { payload: &payload, ..message }, last_edit: edited, ..stored_message },
+                &StoredMessage {
+                    message: Message { payload: &payload, ..message },
+                    last_edit: edited,
+                    ..stored_message
+                },
             )
         };
         let backend_edit_error = Some(Code::EditedByBackend);

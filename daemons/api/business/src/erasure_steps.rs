@@ -1,8 +1,8 @@
-//! Erases the data of a user: messages, tokens, entries in lists, read positions. The work may be interrupted at any point, because every step is
-//! idempotent.
+//! Erases the data of a user: messages, tokens, entries in lists, read positions. The work may be interrupted at any
+//! point, because every step is idempotent.
 //!
-//! Messages of other users are kept, but are hidden from a later user with the same uid ([`history_start`]). A chat with the system account or with an
-//! agent has no other human reader, so the replies in it are deleted too.
+//! Messages of other users are kept, but are hidden from a later user with the same uid ([`history_start`]). A chat
+//! with the system account or with an agent has no other human reader, so the replies in it are deleted too.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,8 @@ pub struct DeletedCounts {
     pub conversations: u64,
 }
 
-/// First step: bans logins until the last step, invalidates all tokens, and closes all connections. Returns whether there were any connections.
+/// First step: bans logins until the last step, invalidates all tokens, and closes all connections. Returns whether
+/// there were any connections.
 pub(crate) async fn disconnect(services: Services<'_>, uid: &str) -> Result<bool, NodeError> {
     ban_during_erasure(services.node, uid).await?;
     services.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag: -1 }).await?;
@@ -74,15 +75,24 @@ async fn ban_during_erasure(node: &dyn Node, uid: &str) -> Result<(), NodeError>
     let (user, now_ms) = (ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0), unix_ms());
     let info = user.read_info(node).await?.unwrap_or_default();
     let Some(ban) = erasure_ban(&info, now_ms) else { return Ok(()) };
-    user.submit(node, vec![user.put_command(&pb::ChannelInfoRow { ban: true, banned: Some(ban), updated_at_ms: now_ms, ..info })]).await
+    user.submit(
+        node,
+        vec![user.put_command(&pb::ChannelInfoRow { ban: true, banned: Some(ban), updated_at_ms: now_ms, ..info })],
+    )
+    .await
 }
 
-/// Returns a ban that lasts for the whole erasure. `None`: an existing ban already lasts long enough. A shorter one is extended, and `own_until_ms`
-/// keeps its original end.
+/// Returns a ban that lasts for the whole erasure. `None`: an existing ban already lasts long enough. A shorter one is
+/// extended, and `own_until_ms` keeps its original end.
 fn erasure_ban(info: &pb::ChannelInfoRow, now_ms: i64) -> Option<pb::Bar> {
     let until_ms = now_ms.saturating_add(ERASURE_BAN_MS);
     if !info.ban || has_erasure_ban(info) {
-        return Some(pb::Bar { until_ms, since_ms: now_ms, reason: ERASURE_BAN_REASON.to_owned(), ..pb::Bar::default() });
+        return Some(pb::Bar {
+            until_ms,
+            since_ms: now_ms,
+            reason: ERASURE_BAN_REASON.to_owned(),
+            ..pb::Bar::default()
+        });
     }
     let ban = info.banned.as_ref().filter(|ban| ban.until_ms != 0 && ban.until_ms < until_ms)?;
     let own_until_ms = if ban.own_until_ms == 0 { ban.until_ms } else { ban.own_until_ms };
@@ -104,9 +114,14 @@ fn has_erasure_ban(info: &pb::ChannelInfoRow) -> bool {
     info.banned.as_ref().is_some_and(|ban| ban.reason == ERASURE_BAN_REASON)
 }
 
-/// Last step: deletes messages that arrived after their bucket was searched, then the data under the uid itself. `since_ms`: start of the first
-/// step. Returns whether a ban or mute remains.
-pub async fn finish(services: Services<'_>, uid: &str, since_ms: i64, deleted: &mut DeletedCounts) -> Result<bool, NodeError> {
+/// Last step: deletes messages that arrived after their bucket was searched, then the data under the uid itself.
+/// `since_ms`: start of the first step. Returns whether a ban or mute remains.
+pub async fn finish(
+    services: Services<'_>,
+    uid: &str,
+    since_ms: i64,
+    deleted: &mut DeletedCounts,
+) -> Result<bool, NodeError> {
     let mut has_hidden_history = false;
     for bucket in 0..BUCKETS {
         has_hidden_history |= erase_late_messages(services, uid, bucket, since_ms, deleted).await?;
@@ -114,8 +129,8 @@ pub async fn finish(services: Services<'_>, uid: &str, since_ms: i64, deleted: &
     erase_user_rows(services, uid, has_hidden_history, deleted).await
 }
 
-/// Deletes the user's messages in channels of this bucket that got new ones since `since_ms`. Messages of other users are kept, but hidden from a
-/// later user with this uid. Returns whether any were hidden.
+/// Deletes the user's messages in channels of this bucket that got new ones since `since_ms`. Messages of other users
+/// are kept, but hidden from a later user with this uid. Returns whether any were hidden.
 async fn erase_late_messages(
     services: Services<'_>,
     uid: &str,
@@ -128,16 +143,25 @@ async fn erase_late_messages(
     for channels in channels.chunks(QUERIES_PER_LOOKUP / 2) {
         let head = |channel: &pb::ChannelRef, suffix: &str| {
             let channel = pb::ChannelRef { id: format!("{}{suffix}", channel.id), r#type: channel.r#type };
-            pb::Query { of: Some(Of::Head(pb::HeadOf { channel: Some(channel), uid: uid.to_owned(), ..pb::HeadOf::default() })) }
+            pb::Query {
+                of: Some(Of::Head(pb::HeadOf { channel: Some(channel), uid: uid.to_owned(), ..pb::HeadOf::default() })),
+            }
         };
-        let heads =
-            lookup_all(services.node, channels.iter().flat_map(|channel| [head(channel, ""), head(channel, CMD_SUFFIX)]).collect()).await?;
+        let heads = lookup_all(
+            services.node,
+            channels.iter().flat_map(|channel| [head(channel, ""), head(channel, CMD_SUFFIX)]).collect(),
+        )
+        .await?;
         let mut hide_commands = Vec::new();
         for (channel, heads) in channels.iter().zip(heads.chunks(2)) {
             for (suffix, head) in ["", CMD_SUFFIX].into_iter().zip(heads).filter(|_| !is_only_human(uid, channel)) {
                 let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
                 let log = ChannelKey::new(format!("{}{suffix}", channel.id), kind);
-                hide_commands.extend(history_start::hide_command(uid, &log, head.head.as_ref().map_or(0, |head| head.last)));
+                hide_commands.extend(history_start::hide_command(
+                    uid,
+                    &log,
+                    head.head.as_ref().map_or(0, |head| head.last),
+                ));
             }
             let is_late = |head: &pb::Head| head.last_ms >= since_ms && (head.own > 0 || is_only_human(uid, channel));
             if heads.iter().filter_map(|response| response.head.as_ref()).any(is_late) {
@@ -153,7 +177,12 @@ async fn erase_late_messages(
 }
 
 /// Erases the user's data in the channels and users of one bucket.
-pub(crate) async fn erase_in_bucket(services: Services<'_>, uid: &str, bucket: u16, deleted: &mut DeletedCounts) -> Result<(), NodeError> {
+pub(crate) async fn erase_in_bucket(
+    services: Services<'_>,
+    uid: &str,
+    bucket: u16,
+    deleted: &mut DeletedCounts,
+) -> Result<(), NodeError> {
     // An empty uid would match all users.
     assert!(!uid.is_empty(), "a person has a name");
     let mut list_owners: BTreeSet<(String, u8)> = BTreeSet::new();
@@ -197,12 +226,17 @@ fn is_only_human(uid: &str, channel: &pb::ChannelRef) -> bool {
     }
 }
 
-/// Deletes the user's messages in one log. Their sequences are collected first, because a search cannot continue at a deleted message.
+/// Deletes the user's messages in one log. Their sequences are collected first, because a search cannot continue at a
+/// deleted message.
 async fn erase_in_log(services: Services<'_>, uid: &str, log: pb::ChannelRef) -> Result<u64, NodeError> {
     let mut deleted = 0;
     loop {
-        let mut search =
-            pb::SearchRequest { channel: Some(log.clone()), from_uid: uid.to_owned(), limit: SEARCH_PAGE_SIZE, ..Default::default() };
+        let mut search = pb::SearchRequest {
+            channel: Some(log.clone()),
+            from_uid: uid.to_owned(),
+            limit: SEARCH_PAGE_SIZE,
+            ..Default::default()
+        };
         let mut seqs: Vec<u32> = Vec::new();
         while seqs.len() < DELETE_BATCH_SIZE {
             let reply = services.monitor.search(search.clone()).await?;
@@ -230,13 +264,19 @@ async fn erase_in_log(services: Services<'_>, uid: &str, log: pb::ChannelRef) ->
 async fn remove_from_lists(services: Services<'_>, uid: &str, list_owners: &[(String, u8)]) -> Result<u64, NodeError> {
     let mut removed = 0;
     for list_owners in list_owners.chunks(QUERIES_PER_LOOKUP / ERASED_LISTS.len()) {
-        let lists: Vec<_> =
-            list_owners.iter().flat_map(|(id, kind)| ERASED_LISTS.map(|list| (ChannelTarget::new_unvalidated(id, *kind), list))).collect();
-        let key =
-            |(target, list): &(ChannelTarget<'_>, pb::List)| pb::MemberKey { list: Some(target.list_key(*list)), member: uid.to_owned() };
-        let memberships =
-            lookup_all(services.node, lists.iter().map(|list_entry| pb::Query { of: Some(Of::Contains(key(list_entry))) }).collect())
-                .await?;
+        let lists: Vec<_> = list_owners
+            .iter()
+            .flat_map(|(id, kind)| ERASED_LISTS.map(|list| (ChannelTarget::new_unvalidated(id, *kind), list)))
+            .collect();
+        let key = |(target, list): &(ChannelTarget<'_>, pb::List)| pb::MemberKey {
+            list: Some(target.list_key(*list)),
+            member: uid.to_owned(),
+        };
+        let memberships = lookup_all(
+            services.node,
+            lists.iter().map(|list_entry| pb::Query { of: Some(Of::Contains(key(list_entry))) }).collect(),
+        )
+        .await?;
         for ((target, list), _) in lists.iter().zip(memberships).filter(|(_, response)| response.number > 0) {
             target.change_members(services.node, Vec::new(), *list, false, &[uid.to_owned()]).await?;
             removed += 1;
@@ -245,7 +285,8 @@ async fn remove_from_lists(services: Services<'_>, uid: &str, list_owners: &[(St
     Ok(removed)
 }
 
-/// Deletes the data under the uid itself. A ban or mute stays, so that an erasure does not lift it. Returns whether there is one.
+/// Deletes the data under the uid itself. A ban or mute stays, so that an erasure does not lift it. Returns whether
+/// there is one.
 async fn erase_user_rows(
     services: Services<'_>,
     uid: &str,
@@ -255,18 +296,27 @@ async fn erase_user_rows(
     deleted.conversations += erase_conversations(services, uid).await?;
     deleted.lists += remove_from_lists(services, uid, &[(uid.to_owned(), ChannelType::PERSON.0)]).await?
         + remove_from_global_lists(services, uid).await?;
-    let (user, devices) = (ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0), read_devices(services, uid).await?);
+    let (user, devices) =
+        (ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0), read_devices(services, uid).await?);
     let row = |table: pb::Table, sub| pb::RowKey { table: table.into(), id: uid.to_owned(), sub };
     let _guard = lock_row(uid).await;
     let mut commands = vec![user.clear_command(pb::List::Deny), user.clear_command(pb::List::Allow)];
     commands.push(user.command(Change::Delete(row(pb::Table::User, 0))));
     let signed_out_ms = (!services.config.clients.secret.is_empty()).then(unix_ms);
-    commands.extend(devices.iter().map(|(flag, _)| user.command(erase_device_change(row(pb::Table::Device, *flag), signed_out_ms))));
+    commands.extend(
+        devices.iter().map(|(flag, _)| user.command(erase_device_change(row(pb::Table::Device, *flag), signed_out_ms))),
+    );
     let info = without_erasure_ban(user.read_info(services.node).await?.unwrap_or_default(), unix_ms());
     let is_restricted = info.ban || info.send_ban;
     if is_restricted {
         // Reset all other settings.
-        let retained = pb::ChannelInfoRow { large: false, disband: false, allow_stranger: false, updated_at_ms: unix_ms(), ..info };
+        let retained = pb::ChannelInfoRow {
+            large: false,
+            disband: false,
+            allow_stranger: false,
+            updated_at_ms: unix_ms(),
+            ..info
+        };
         commands.push(user.put_command(&retained));
     } else {
         commands.push(user.command(Change::Delete(user.row_key())));
@@ -274,8 +324,8 @@ async fn erase_user_rows(
     if has_hidden_history {
         commands.push(history_start::marker_command(uid));
     }
-    // The user worker that owns the uid tells the channel workers about the change. They check again at the next message, and create the
-    // conversations if a later user has this uid.
+    // The user worker that owns the uid tells the channel workers about the change. They check again at the next
+    // message, and create the conversations if a later user has this uid.
     user.submit(services.node, commands).await?;
     deleted.devices += devices.len() as u64;
     if signed_out_ms.is_some() {
@@ -284,8 +334,8 @@ async fn erase_user_rows(
     Ok(is_restricted)
 }
 
-/// Deletes the row of a device. If backends sign tokens, the row is kept with only the time of the sign-out. Otherwise an old signed token would be
-/// valid again, even for a later user with this uid.
+/// Deletes the row of a device. If backends sign tokens, the row is kept with only the time of the sign-out. Otherwise
+/// an old signed token would be valid again, even for a later user with this uid.
 fn erase_device_change(key: pb::RowKey, signed_out_ms: Option<i64>) -> Change {
     let Some(quit_ms) = signed_out_ms else { return Change::Delete(key) };
     let value = pb::DeviceRow { updated_at_ms: quit_ms, quit_ms, ..pb::DeviceRow::default() }.encode_to_vec();
@@ -314,11 +364,16 @@ async fn erase_conversations(services: Services<'_>, uid: &str) -> Result<u64, N
 
 /// Removes the user from the system accounts, and from the users of plugins.
 async fn remove_from_global_lists(services: Services<'_>, uid: &str) -> Result<u64, NodeError> {
-    let system = pb::MemberKey { list: Some(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids)), member: uid.to_owned() };
-    let is_system =
-        lookup_all(services.node, vec![pb::Query { of: Some(Of::Contains(system)) }]).await?.iter().any(|response| response.number > 0);
+    let system =
+        pb::MemberKey { list: Some(ChannelTarget::GLOBAL.list_key(pb::List::SystemUids)), member: uid.to_owned() };
+    let is_system = lookup_all(services.node, vec![pb::Query { of: Some(Of::Contains(system)) }])
+        .await?
+        .iter()
+        .any(|response| response.number > 0);
     if is_system {
-        ChannelTarget::GLOBAL.change_members(services.node, Vec::new(), pb::List::SystemUids, false, &[uid.to_owned()]).await?;
+        ChannelTarget::GLOBAL
+            .change_members(services.node, Vec::new(), pb::List::SystemUids, false, &[uid.to_owned()])
+            .await?;
         services.node.reload_system_uids().await?;
     }
     let bindings = bindings::for_user(services.node, uid).await?;
@@ -334,8 +389,11 @@ mod tests {
 
     #[test]
     fn erasure_extends_a_ban_and_then_restores_it() {
-        let row_with = |banned: Option<pb::Bar>| pb::ChannelInfoRow { ban: true, banned, send_ban: true, ..Default::default() };
-        let banned_until = |until_ms| row_with(Some(pb::Bar { until_ms, reason: "spam".into(), by: "ann".into(), ..Default::default() }));
+        let row_with =
+            |banned: Option<pb::Bar>| pb::ChannelInfoRow { ban: true, banned, send_ban: true, ..Default::default() };
+        let banned_until = |until_ms| {
+            row_with(Some(pb::Bar { until_ms, reason: "spam".into(), by: "ann".into(), ..Default::default() }))
+        };
         let with_erasure_ban = |info: &pb::ChannelInfoRow, now_ms| row_with(erasure_ban(info, now_ms));
         for long_ban in [row_with(None), banned_until(0), banned_until(ERASURE_BAN_MS + 1_000)] {
             assert_eq!((erasure_ban(&long_ban, 1_000), without_erasure_ban(long_ban.clone(), 2_000)), (None, long_ban));
@@ -360,14 +418,18 @@ mod tests {
     fn device_row_keeps_sign_out_time_for_signed_tokens() {
         let key = pb::RowKey { table: pb::Table::Device.into(), id: "ann".into(), sub: 1 };
         assert_eq!(erase_device_change(key.clone(), None), Change::Delete(key.clone()));
-        let Change::Put(pb::PutRow { value, .. }) = erase_device_change(key, Some(7)) else { unreachable!("a row stays") };
+        let Change::Put(pb::PutRow { value, .. }) = erase_device_change(key, Some(7)) else {
+            unreachable!("a row stays")
+        };
         let retained = pb::DeviceRow::decode(&*value).unwrap();
         assert_eq!((retained.quit_ms, retained.token.as_str()), (7, ""));
     }
 
     #[test]
     fn detects_chats_without_another_human() {
-        let only_human = |id: &str, kind: ChannelType| is_only_human("ann", &pb::ChannelRef { id: id.into(), r#type: kind.0.into() });
+        let only_human = |id: &str, kind: ChannelType| {
+            is_only_human("ann", &pb::ChannelRef { id: id.into(), r#type: kind.0.into() })
+        };
         assert!(
             only_human("ann@____system", ChannelType::PERSON)
                 && only_human("____system@ann", ChannelType::PERSON)

@@ -1,5 +1,5 @@
-//! Erases users, one after the other, and keeps a proof of each in a file in `<data>/api/erased`. A request only queues an erasure, which then runs
-//! in the background. After a restart, the next process continues at the same bucket.
+//! Erases users, one after the other, and keeps a proof of each in a file in `<data>/api/erased`. A request only queues
+//! an erasure, which then runs in the background. After a restart, the next process continues at the same bucket.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -109,7 +109,12 @@ impl Erasures {
     /// Opens the erasures in a data folder.
     pub fn open(data_dir: &std::path::Path) -> Self {
         let folder = data_dir.join("api").join("erased");
-        Self(Arc::new(Inner { folder, enqueue_lock: Mutex::default(), wake: Notify::new(), progress: watch::Sender::default() }))
+        Self(Arc::new(Inner {
+            folder,
+            enqueue_lock: Mutex::default(),
+            wake: Notify::new(),
+            progress: watch::Sender::default(),
+        }))
     }
 
     fn path(&self, uid: &str) -> PathBuf {
@@ -121,7 +126,8 @@ impl Erasures {
         state_file::read(&self.path(uid)).filter(|record: &ErasureRecord| record.uid == uid)
     }
 
-    /// Queues the erasure of a user. If the user was already erased, the erasure runs again, removes newer data, and adds to the counts.
+    /// Queues the erasure of a user. If the user was already erased, the erasure runs again, removes newer data, and
+    /// adds to the counts.
     pub fn enqueue(&self, uid: &str, requested_by: &str) -> io::Result<ErasureRecord> {
         let _guard = self.0.enqueue_lock.lock();
         let record = match self.find(uid) {
@@ -159,20 +165,25 @@ impl Erasures {
             return Err(ApiError::bad_request("系统账号不能清除！ The system account is no person"));
         }
         if node.feature_level() < RETENTION {
-            return Err(ApiError::bad_request("升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md"));
+            return Err(ApiError::bad_request(
+                "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md",
+            ));
         }
         let erasures = self.clone();
         let uid = uid.to_owned();
         let requested_by = requested_by.to_owned();
-        let result =
-            spawn_blocking(move || erasures.enqueue(&uid, &requested_by)).await.map_err(io::Error::other).and_then(|result| result);
+        let result = spawn_blocking(move || erasures.enqueue(&uid, &requested_by))
+            .await
+            .map_err(io::Error::other)
+            .and_then(|result| result);
         result.map(drop).map_err(|err| {
             tracing::error!(%err, "cannot save an erasure, so it is not started");
             ApiError::bad_request("清除用户失败！ Nothing was erased: the data folder of the api cannot be written")
         })
     }
 
-    /// `GET /user/erase`: returns the counts of removed items when the erasure ends, or after `timeout`. Without an erasure they are zero.
+    /// `GET /user/erase`: returns the counts of removed items when the erasure ends, or after `timeout`. Without an
+    /// erasure they are zero.
     pub async fn report(&self, uid: &str, timeout: Duration) -> Erased {
         let Some(record) = self.wait(uid, timeout).await else {
             return Erased { status: 200, uid: uid.to_owned(), ..Erased::default() };
@@ -216,7 +227,8 @@ impl Erasures {
             match spawn_blocking(move || erasures.next_pending(&failed)).await.ok().flatten() {
                 None => self.0.wake.notified().await,
                 Some(mut record) => {
-                    // An erasure that has begun, but has not failed in this process, was interrupted in the previous process.
+                    // An erasure that has begun, but has not failed in this process, was interrupted in the previous
+                    // process.
                     record.interrupted |= record.has_started && !failures.contains_key(&record.uid);
                     let uid = record.uid.clone();
                     if let Err(err) = Box::pin(self.erase(&services, record)).await {
@@ -249,7 +261,8 @@ impl Erasures {
         }
     }
 
-    /// Returns the erasure that has waited for longest. Erasures with fewer failures come first, so that a failing erasure does not delay the others.
+    /// Returns the erasure that has waited for longest. Erasures with fewer failures come first, so that a failing
+    /// erasure does not delay the others.
     fn next_pending(&self, failures: &Failures) -> Option<ErasureRecord> {
         let files = fs::read_dir(&self.0.folder).ok()?.filter_map(|file| Some(file.ok()?.path()));
         let records = files
@@ -261,7 +274,12 @@ impl Erasures {
     }
 
     async fn erase(&self, services: &ErasureServices, mut record: ErasureRecord) -> Result<(), NodeError> {
-        let context = Services { monitor: &*services.monitor, node: &*services.node, config: &services.config, permits: &services.permits };
+        let context = Services {
+            monitor: &*services.monitor,
+            node: &*services.node,
+            config: &services.config,
+            permits: &services.permits,
+        };
         let uid = record.uid.clone();
         record.has_started = true;
         if record.started_ms == 0 {
@@ -272,7 +290,9 @@ impl Erasures {
         let settle_deadline = Instant::now() + if was_online { SEND_DEADLINE } else { Duration::ZERO };
         while record.buckets_scanned < BUCKETS {
             let before = record.deleted;
-            let outcome = Box::pin(erasure_steps::erase_in_bucket(context, &uid, record.buckets_scanned, &mut record.deleted)).await;
+            let outcome =
+                Box::pin(erasure_steps::erase_in_bucket(context, &uid, record.buckets_scanned, &mut record.deleted))
+                    .await;
             // Removals before a failure are counted too.
             record.buckets_scanned += u16::from(outcome.is_ok());
             if record.deleted != before || record.buckets_scanned.is_multiple_of(64) {
@@ -282,19 +302,27 @@ impl Erasures {
         }
         // By now, messages that the apps sent before they were disconnected are stored, or never will be.
         sleep_until(settle_deadline).await;
-        let is_restricted = Box::pin(erasure_steps::finish(context, &uid, record.started_ms, &mut record.deleted)).await;
+        let is_restricted =
+            Box::pin(erasure_steps::finish(context, &uid, record.started_ms, &mut record.deleted)).await;
         if is_restricted.is_err() {
             self.save(&record).await;
         }
         record.is_restricted = is_restricted?;
-        record.backup_ms = context.monitor.raft_groups().await.map_or(0, |status| i64::try_from(status.backup_ms).unwrap_or(0));
+        record.backup_ms =
+            context.monitor.raft_groups().await.map_or(0, |status| i64::try_from(status.backup_ms).unwrap_or(0));
         record.done_ms = unix_ms();
         self.save(&record).await;
         let DeletedCounts { messages, lists, devices, conversations, .. } = record.deleted;
-        let result = format!("messages: {messages}, lists: {lists}, devices: {devices}, conversations: {conversations}");
-        let (audit_log, requested_by) =
-            (services.audit_log.clone(), if record.requested_by.is_empty() { BACKEND.to_owned() } else { record.requested_by });
-        drop(spawn_blocking(move || audit_log.record(&requested_by, &Action::Erased { user: uid.into() }, &result)).await);
+        let result =
+            format!("messages: {messages}, lists: {lists}, devices: {devices}, conversations: {conversations}");
+        let (audit_log, requested_by) = (
+            services.audit_log.clone(),
+            if record.requested_by.is_empty() { BACKEND.to_owned() } else { record.requested_by },
+        );
+        drop(
+            spawn_blocking(move || audit_log.record(&requested_by, &Action::Erased { user: uid.into() }, &result))
+                .await,
+        );
         Ok(())
     }
 

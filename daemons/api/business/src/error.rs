@@ -13,7 +13,8 @@ use crate::limits::RETRY_AFTER_S;
 use crate::memory_budget;
 use crate::node::NodeError;
 
-/// Marks a response whose request was carried out, even if the status is an error. This is needed because plugins choose their own statuses.
+/// Marks a response whose request was carried out, even if the status is an error. This is needed because plugins
+/// choose their own statuses.
 #[derive(Debug, Clone, Copy)]
 pub struct Executed;
 
@@ -130,7 +131,11 @@ pub fn internal_error(text: &'static str, err: &NodeError) -> ApiError {
         _ => false,
     };
     let text = if disk_full { DISK_FULL } else { text };
-    if memory_budget::is_client_request() { ApiError::Coded(Code::Unavailable, text.into()) } else { ApiError::bad_request(text) }
+    if memory_budget::is_client_request() {
+        ApiError::Coded(Code::Unavailable, text.into())
+    } else {
+        ApiError::bad_request(text)
+    }
 }
 
 impl From<DecodeError> for ApiError {

@@ -1,5 +1,5 @@
-//! Events of stream messages (`docs/protocol/semantics.md` §13). [`append`] accepts them, [`view`] reads the resulting state. [`crate::node`] sends
-//! events to the owner of their channel, and reads running streams from it.
+//! Events of stream messages (`docs/protocol/semantics.md` §13). [`append`] accepts them, [`view`] reads the resulting
+//! state. [`crate::node`] sends events to the owner of their channel, and reads running streams from it.
 
 pub mod append;
 pub mod idle;

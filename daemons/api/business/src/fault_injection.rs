@@ -1,4 +1,5 @@
-//! Reintroduces a bug that was fixed, so that tests can prove that they detect it. Works only when the configuration's mode is `test`.
+//! Reintroduces a bug that was fixed, so that tests can prove that they detect it. Works only when the configuration's
+//! mode is `test`.
 
 use wk_config::{Config, Env, Mode};
 
@@ -8,7 +9,8 @@ const BUG_ENV: &str = "WK_FAULT_BUG";
 /// A bug that was fixed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// `early-notice`: a notice for backends is acknowledged to the worker as soon as the api receives it, before it is sent or stored.
+    /// `early-notice`: a notice for backends is acknowledged to the worker as soon as the api receives it, before it is
+    /// sent or stored.
     EarlyNotice,
 }
 

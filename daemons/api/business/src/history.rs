@@ -51,7 +51,12 @@ struct PageQuery {
 impl PageQuery {
     fn from_request(request: &MessageSync) -> Self {
         let limit = request.limit.min(i64::try_from(SYNC_LIMIT_MAX).unwrap_or(i64::MAX));
-        Self { start: request.start_message_seq, end: request.end_message_seq, limit, ascending: request.pull_mode == 1 }
+        Self {
+            start: request.start_message_seq,
+            end: request.end_message_seq,
+            limit,
+            ascending: request.pull_mode == 1,
+        }
     }
 
     /// Range to read. `None`: the page is empty.
@@ -77,8 +82,9 @@ impl PageQuery {
         }
     }
 
-    /// Handles a gap in the sequences: the requested range had only one message, at its far end. Returns two more ranges to read. The first shows
-    /// whether there are messages before the gap. The second continues after the requested range, in reading direction.
+    /// Handles a gap in the sequences: the requested range had only one message, at its far end. Returns two more
+    /// ranges to read. The first shows whether there are messages before the gap. The second continues after the
+    /// requested range, in reading direction.
     ///
     /// COMPAT: the SDK for iOS sends such a request to fill the gap between two messages that it has. It treats
     /// a response without new messages as the end of the history.
@@ -91,10 +97,15 @@ impl PageQuery {
         }
         let below = SeqRange { first: 1, last: range.first - 1, limit, from_newest: true };
         let above = SeqRange { first: range.last.saturating_add(1), last: 0, limit, from_newest: false };
-        Some(if range.from_newest { (SeqRange { limit: 1, ..above }, below) } else { (SeqRange { limit: 1, ..below }, above) })
+        Some(if range.from_newest {
+            (SeqRange { limit: 1, ..above }, below)
+        } else {
+            (SeqRange { limit: 1, ..below }, above)
+        })
     }
 
-    /// COMPAT: true means that there may be more messages. It is also true for a page that is exactly full, and for a request without a limit.
+    /// COMPAT: true means that there may be more messages. It is also true for a page that is exactly full, and for a
+    /// request without a limit.
     fn has_more(self, message_count: usize) -> bool {
         i64::try_from(message_count).unwrap_or(i64::MAX) >= self.limit
     }
@@ -139,9 +150,9 @@ pub async fn sync_for_view(
     Ok(SyncedMessages { start_message_seq: page.start, end_message_seq: page.end, more: more.into(), messages })
 }
 
-/// Gives messages the channel id from the request. Without this, a message from Ann to Ben has the channel id `ben`, even when Ben reads his chat
-/// with `ann` (COMPAT). The SDK for browsers refuses such messages from version 1.4 on. Backends that use this SDK send the user in both `uid` and
-/// `login_uid`.
+/// Gives messages the channel id from the request. Without this, a message from Ann to Ben has the channel id `ben`,
+/// even when Ben reads his chat with `ann` (COMPAT). The SDK for browsers refuses such messages from version 1.4 on.
+/// Backends that use this SDK send the user in both `uid` and `login_uid`.
 pub fn set_channel_id(messages: &mut [MessageResp], channel_id: &str) {
     messages.iter_mut().for_each(|message| channel_id.clone_into(&mut message.channel_id));
 }
@@ -158,22 +169,39 @@ pub async fn max_seq(node: &dyn Node, channel_id: &str, kind: ChannelType, login
 }
 
 /// `GET /channel/last_message`; `None` for a channel without a log.
-pub async fn last_message(node: &dyn Node, channel_id: &str, kind: ChannelType, login_uid: &str) -> Result<Option<MessageResp>, ApiError> {
+pub async fn last_message(
+    node: &dyn Node,
+    channel_id: &str,
+    kind: ChannelType,
+    login_uid: &str,
+) -> Result<Option<MessageResp>, ApiError> {
     let channel = resolve_query_log(channel_id, kind, login_uid, false)?;
     let range = SeqRange { first: 1, last: 0, limit: 1, from_newest: true };
-    let read = async { read_visible(node, &channel, range, history_start::hidden_seq(node, login_uid, &channel).await?).await };
+    let read = async {
+        read_visible(node, &channel, range, history_start::hidden_seq(node, login_uid, &channel).await?).await
+    };
     let (mut messages, _) = read.await.map_err(|err| internal_error(READ_FAILED, &err))?;
     Ok(messages.pop())
 }
 
 /// Reads the oldest messages from sequence `first` on, at most `limit`.
-pub async fn read_oldest(node: &dyn Node, channel: &ChannelKey, first: u64, limit: usize) -> Result<Vec<MessageResp>, NodeError> {
+pub async fn read_oldest(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    first: u64,
+    limit: usize,
+) -> Result<Vec<MessageResp>, NodeError> {
     let range = SeqRange { first, last: 0, limit: u64::try_from(limit).unwrap_or(u64::MAX), from_newest: false };
     read_range(node, channel, range).await.map(|(messages, _)| messages)
 }
 
 /// Reads the newest messages before a sequence (0: no bound), at most `limit`, in ascending order.
-pub async fn read_newest(node: &dyn Node, channel: &ChannelKey, before: u64, limit: u64) -> Result<Vec<MessageResp>, NodeError> {
+pub async fn read_newest(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    before: u64,
+    limit: u64,
+) -> Result<Vec<MessageResp>, NodeError> {
     if before == 1 {
         return Ok(Vec::new());
     }
@@ -182,7 +210,12 @@ pub async fn read_newest(node: &dyn Node, channel: &ChannelKey, before: u64, lim
 }
 
 /// Returns the log that a query names. `is_internal`: the id of a person channel is already in its stored form.
-fn resolve_query_log(channel_id: &str, kind: ChannelType, login_uid: &str, is_internal: bool) -> Result<ChannelKey, ApiError> {
+fn resolve_query_log(
+    channel_id: &str,
+    kind: ChannelType,
+    login_uid: &str,
+    is_internal: bool,
+) -> Result<ChannelKey, ApiError> {
     if channel_id.is_empty() {
         return Err(ApiError::bad_request(ID_EMPTY));
     }
@@ -195,7 +228,8 @@ fn resolve_query_log(channel_id: &str, kind: ChannelType, login_uid: &str, is_in
     Ok(ChannelKey::new(channel_id, kind))
 }
 
-/// Returns the log that a request names, for routes that the original does not have. Missing values are refused, never guessed.
+/// Returns the log that a request names, for routes that the original does not have. Missing values are refused, never
+/// guessed.
 pub fn resolve_log_strict(login_uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelKey, ApiError> {
     let kind = ChannelType(channel_type);
     if channel_id.trim().is_empty() {
@@ -235,11 +269,19 @@ async fn last_seq(node: &dyn Node, channel: &ChannelKey) -> Result<u64, NodeErro
     }
 }
 
-/// Reads the messages of a page in ascending order. Also returns whether the response was truncated. Messages up to `hidden_seq` are hidden from the reader.
-async fn read_page(node: &dyn Node, channel: &ChannelKey, page: PageQuery, hidden_seq: u32) -> Result<(Vec<MessageResp>, bool), NodeError> {
+/// Reads the messages of a page in ascending order. Also returns whether the response was truncated. Messages up to
+/// `hidden_seq` are hidden from the reader.
+async fn read_page(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    page: PageQuery,
+    hidden_seq: u32,
+) -> Result<(Vec<MessageResp>, bool), NodeError> {
     let Some(range) = page.to_range() else { return Ok((Vec::new(), false)) };
     let (messages, is_truncated) = read_visible(node, channel, range, hidden_seq).await?;
-    let Some((before_gap, after_gap)) = page.ranges_around_gap(range, &messages) else { return Ok((messages, is_truncated)) };
+    let Some((before_gap, after_gap)) = page.ranges_around_gap(range, &messages) else {
+        return Ok((messages, is_truncated));
+    };
     if read_visible(node, channel, before_gap, hidden_seq).await?.0.is_empty() {
         // There is no gap: the log begins or ends there.
         return Ok((messages, is_truncated));
@@ -262,10 +304,16 @@ async fn read_visible(
     }
 }
 
-/// Reads the messages of a range in ascending order. Also returns whether the response was truncated at [`memory_budget::response_bytes_max`].
+/// Reads the messages of a range in ascending order. Also returns whether the response was truncated at
+/// [`memory_budget::response_bytes_max`].
 ///
-/// Reads in pages, from the newest or from the oldest message on. If a page is too large for one reply, it is requested again with half the size.
-async fn read_range(node: &dyn Node, channel: &ChannelKey, range: SeqRange) -> Result<(Vec<MessageResp>, bool), NodeError> {
+/// Reads in pages, from the newest or from the oldest message on. If a page is too large for one reply, it is requested
+/// again with half the size.
+async fn read_range(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    range: SeqRange,
+) -> Result<(Vec<MessageResp>, bool), NodeError> {
     let mut rest = range;
     let mut pages: Vec<Vec<MessageResp>> = Vec::new();
     let mut page_limit = READ_PAGE_MESSAGES;
@@ -277,7 +325,9 @@ async fn read_range(node: &dyn Node, channel: &ChannelKey, range: SeqRange) -> R
         let first = rest.first;
         let last = rest.last;
         let from_newest = rest.from_newest;
-        let read = || node.read(pb::ReadRequest { channel: Some(channel_ref(channel)), first, last, limit, newest: from_newest });
+        let read = || {
+            node.read(pb::ReadRequest { channel: Some(channel_ref(channel)), first, last, limit, newest: from_newest })
+        };
         let reply = match memory_budget::read(read, |reply: &pb::ReadReply| reply.records.len()).await {
             Err(err) if page_limit > 1 && is_too_large(&err) => {
                 page_limit /= 2;
@@ -288,10 +338,17 @@ async fn read_range(node: &dyn Node, channel: &ChannelKey, range: SeqRange) -> R
         last_seq = last_seq.max(reply.last_seq);
         bytes = bytes.saturating_add(reply.records.len());
         let page = decode_page(channel, &reply.records)?;
-        let (Some(first), Some(last)) = (page.first().map(|m| m.message_seq), page.last().map(|m| m.message_seq)) else { break };
+        let (Some(first), Some(last)) = (page.first().map(|m| m.message_seq), page.last().map(|m| m.message_seq))
+        else {
+            break;
+        };
         rest.limit = rest.limit.saturating_sub(u64::try_from(page.len()).unwrap_or(u64::MAX));
         pages.push(page);
-        let done = if range.from_newest { first <= rest.first } else { last >= last_seq || rest.last != 0 && last >= rest.last };
+        let done = if range.from_newest {
+            first <= rest.first
+        } else {
+            last >= last_seq || rest.last != 0 && last >= rest.last
+        };
         if done {
             break;
         }
@@ -321,7 +378,10 @@ pub fn decode_page(channel: &ChannelKey, records: &[u8]) -> Result<Vec<MessageRe
         tracing::error!(%err, ?channel, "records of a read are broken");
         CallError::Mismatch
     })?;
-    Ok(stored_message.iter().map(|stored_message| MessageResp::new(&channel.id, channel.kind, stored_message)).collect())
+    Ok(stored_message
+        .iter()
+        .map(|stored_message| MessageResp::new(&channel.id, channel.kind, stored_message))
+        .collect())
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! Start of the readable history for a uid that is used again. After a user is erased, other users keep the messages that they wrote to this
-//! user. A new user with the same uid must not read them.
+//! Start of the readable history for a uid that is used again. After a user is erased, other users keep the messages
+//! that they wrote to this user. A new user with the same uid must not read them.
 //!
-//! For each channel log whose id contains the uid, a row stores the last sequence at the time of the erasure. A marker row for the uid shows that
-//! such rows exist. Users without a marker therefore need only one extra query when they list their conversations.
+//! For each channel log whose id contains the uid, a row stores the last sequence at the time of the erasure. A marker
+//! row for the uid shows that such rows exist. Users without a marker therefore need only one extra query when they
+//! list their conversations.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
@@ -13,7 +14,8 @@ use crate::conversations::lookup_all;
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::{Node, NodeError};
 
-/// Flag in the `sub` number of a log's row. The number also contains the channel type. No other row of this table has this flag.
+/// Flag in the `sub` number of a log's row. The number also contains the channel type. No other row of this table has
+/// this flag.
 const LOG_ROW_FLAG: u32 = 1 << 31;
 /// `sub` number of the row which marks that the uid has rows for logs.
 const MARKER_ROW_SUB: u32 = 1 << 30;
@@ -40,7 +42,8 @@ fn put_command(key: pb::RowKey, value: Vec<u8>) -> pb::Command {
     pb::Command { routing_id: key.id.clone(), change: Some(Change::Put(pb::PutRow { key: Some(key), value })) }
 }
 
-/// Command that hides messages up to `last_seq` from later users of this uid. `None`: the log is empty, or its id does not contain the uid.
+/// Command that hides messages up to `last_seq` from later users of this uid. `None`: the log is empty, or its id does
+/// not contain the uid.
 pub fn hide_command(uid: &str, log: &ChannelKey, last_seq: u32) -> Option<pb::Command> {
     log_key(uid, log).filter(|_| last_seq > 0).map(|key| put_command(key, last_seq.to_le_bytes().to_vec()))
 }
@@ -86,7 +89,11 @@ pub(crate) async fn hidden_seqs(node: &dyn Node, uid: &str, logs: &[&ChannelKey]
 }
 
 /// Hides messages that belong to an erased user with the same uid.
-pub(crate) async fn apply(node: &dyn Node, uid: &str, rows: &mut [(ChannelKey, pb::Conversation)]) -> Result<(), NodeError> {
+pub(crate) async fn apply(
+    node: &dyn Node,
+    uid: &str,
+    rows: &mut [(ChannelKey, pb::Conversation)],
+) -> Result<(), NodeError> {
     let seqs = hidden_seqs(node, uid, &rows.iter().map(|(channel, _)| channel).collect::<Vec<_>>()).await?;
     for ((_, row), seq) in rows.iter_mut().zip(seqs) {
         row.deleted = row.deleted.max(seq);
@@ -109,22 +116,32 @@ mod tests {
         messages.iter().map(|message| message.message_seq).collect()
     }
 
-    /// Reads the chat with `peer` in six ways, and returns the sequences of each: newest page, oldest page, last message, conversation list,
-    /// conversation by the peer's uid, and conversation by its internal id.
+    /// Reads the chat with `peer` in six ways, and returns the sequences of each: newest page, oldest page, last
+    /// message, conversation list, conversation by the peer's uid, and conversation by its internal id.
     async fn read_all_ways(cluster: &FakeCluster, uid: &str, peer: &str) -> [Vec<u64>; 6] {
         let permits = ReadPermits::new(wk_telemetry::Metrics::new().counter("wk_test_cut_total", "For a test."));
         let page = async |start_message_seq, pull_mode| {
             let (login_uid, channel_id) = (uid.to_owned(), peer.to_owned());
-            let request =
-                MessageSync { login_uid, channel_id, channel_type: 1, start_message_seq, pull_mode, limit: 2, ..MessageSync::default() };
+            let request = MessageSync {
+                login_uid,
+                channel_id,
+                channel_type: 1,
+                start_message_seq,
+                pull_mode,
+                limit: 2,
+                ..MessageSync::default()
+            };
             seqs(&history::sync(cluster, request).await.unwrap().messages)
         };
         let newest = history::last_message(cluster, peer, ChannelType::PERSON, uid).await.unwrap();
         let recents = |chats: Vec<Conversation>| chats.iter().flat_map(|chat| seqs(&chat.recents)).collect::<Vec<_>>();
         let list_body = format!(r#"{{"uid":"{uid}","msg_count":9}}"#);
-        let chat = format!(r#"{{"uid":"{uid}","msg_count":9,"channels":[{{"channel_id":"{peer}","channel_type":1}}]}}"#);
+        let chat =
+            format!(r#"{{"uid":"{uid}","msg_count":9,"channels":[{{"channel_id":"{peer}","channel_type":1}}]}}"#);
         let id = person_channel_id(uid, peer);
-        let log = format!(r#"{{"uid":"{uid}","msg_count":9,"channels":[{{"channel_id":"{id}","channel_type":1,"last_msg_seq":0}}]}}"#);
+        let log = format!(
+            r#"{{"uid":"{uid}","msg_count":9,"channels":[{{"channel_id":"{id}","channel_type":1,"last_msg_seq":0}}]}}"#
+        );
         let by_id = sync_messages(cluster, &permits, decode(log.as_bytes()).unwrap()).await.unwrap();
         [
             page(0, 0).await,
@@ -138,7 +155,8 @@ mod tests {
 
     #[tokio::test]
     async fn reused_uid_reads_only_messages_after_erasure() {
-        let (cluster, person_channel) = (FakeCluster::default(), ChannelKey::new(person_channel_id("kim", "ben"), ChannelType::PERSON));
+        let (cluster, person_channel) =
+            (FakeCluster::default(), ChannelKey::new(person_channel_id("kim", "ben"), ChannelType::PERSON));
         let write = |read_seq: u32| {
             cluster.store_message(&person_channel, "ben");
             for uid in ["kim", "ben"] {
@@ -152,7 +170,11 @@ mod tests {
             }
         };
         (0..3).for_each(write);
-        cluster.change_conversation("kim", &person_channel, pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() });
+        cluster.change_conversation(
+            "kim",
+            &person_channel,
+            pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() },
+        );
         cluster.propose(vec![hide_command("kim", &person_channel, 3).unwrap(), marker_command("kim")]).await.unwrap();
         assert_eq!(read_all_ways(&cluster, "kim", "ben").await, [const { Vec::<u64>::new() }; 6]);
         write(3);
@@ -163,9 +185,14 @@ mod tests {
 
     #[test]
     fn only_logs_containing_the_uid_get_a_history_start() {
-        let has_command = |id: &str, kind, last_seq| hide_command("kim", &ChannelKey::new(id, kind), last_seq).is_some();
-        assert!(has_command("kim@ben", ChannelType::PERSON, 1) && has_command("zoe@kim____cmd", ChannelType::PERSON, 1));
-        assert!(has_command("kim|shop", ChannelType::CUSTOMER_SERVICE, 1) && has_command("kim", ChannelType::VISITORS, 1));
+        let has_command =
+            |id: &str, kind, last_seq| hide_command("kim", &ChannelKey::new(id, kind), last_seq).is_some();
+        assert!(
+            has_command("kim@ben", ChannelType::PERSON, 1) && has_command("zoe@kim____cmd", ChannelType::PERSON, 1)
+        );
+        assert!(
+            has_command("kim|shop", ChannelType::CUSTOMER_SERVICE, 1) && has_command("kim", ChannelType::VISITORS, 1)
+        );
         assert!(
             !has_command("kim", ChannelType::GROUP, 1)
                 && !has_command("kimmy@ben", ChannelType::PERSON, 1)

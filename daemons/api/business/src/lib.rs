@@ -1,5 +1,5 @@
-//! Business logic of the api. It checks a request and decides which data to read or write. It knows neither routes nor pages, and reaches the rest
-//! of the node through [`node::Node`].
+//! Business logic of the api. It checks a request and decides which data to read or write. It knows neither routes nor
+//! pages, and reaches the rest of the node through [`node::Node`].
 //!
 //! | Part | What is there |
 //! |---|---|

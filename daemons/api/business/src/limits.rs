@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-/// Largest request body. Unit: bytes. Large enough for 100,000 members of 64 bytes, or a payload of the largest size in base64.
+/// Largest request body. Unit: bytes. Large enough for 100,000 members of 64 bytes, or a payload of the largest size in
+/// base64.
 pub const BODY_BYTES_MAX: usize = 8 << 20;
-/// Total memory for large request bodies and for bodies without a `Content-Length`. Above this limit, requests get a 503. Unit: bytes.
+/// Total memory for large request bodies and for bodies without a `Content-Length`. Above this limit, requests get
+/// a 503. Unit: bytes.
 pub const BODY_BUDGET_BYTES: usize = 256 << 20;
 /// Requests in flight. Further ones get a 503. A `/message/send` may take up to [`SEND_DEADLINE`].
 pub const REQUESTS_MAX: usize = 4096;
@@ -14,7 +16,8 @@ pub const REQUEST_THREADS_MAX: usize = 16;
 pub const CLIENT_SYNC_BYTES_MAX: usize = 4 << 20;
 /// Like [`RESPONSE_BUDGET_KIB`], for all responses on the port for clients. Unit: KiB.
 pub const CLIENT_RESPONSE_BUDGET_KIB: u32 = 128 << 10;
-/// Maximum number of responses of one user that count towards [`CLIENT_RESPONSE_BUDGET_KIB`], from their first read until they are sent. Further ones wait.
+/// Maximum number of responses of one user that count towards [`CLIENT_RESPONSE_BUDGET_KIB`], from their first read
+/// until they are sent. Further ones wait.
 pub const USER_LARGE_RESPONSES_MAX: usize = 2;
 /// Like [`CONCURRENT_READS_MAX`], on the port for clients.
 pub const CLIENT_READS_MAX: usize = 32;
@@ -22,9 +25,11 @@ pub const CLIENT_READS_MAX: usize = 32;
 pub const CLIENT_REQUEST_BURST: u32 = 100;
 /// Timeout of a request, including the upload of its body. After the timeout, the response is 400.
 pub const REQUEST_DEADLINE: Duration = Duration::from_secs(30);
-/// Timeout of a message accepted by `/message/send`. If it is neither stored nor refused by then, the response is an error.
+/// Timeout of a message accepted by `/message/send`. If it is neither stored nor refused by then, the response is an
+/// error.
 pub const SEND_DEADLINE: Duration = wk_types::limits::SEND_DEADLINE;
-/// Timeout of lookups that only diagnose a problem: whether an import has closed a channel, and whether the message of an event exists.
+/// Timeout of lookups that only diagnose a problem: whether an import has closed a channel, and whether the message of
+/// an event exists.
 pub const DIAGNOSTIC_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of a call to the owner of a key, retries included.
 pub const OWNER_DEADLINE: Duration = Duration::from_secs(5);
@@ -34,12 +39,13 @@ pub const CLUSTER_DEADLINE: Duration = Duration::from_secs(5);
 pub const CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Delay before a retry of a call to an owner if the node table does not change in the meantime.
 pub const OWNER_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Users in one query for live connections. With ids of any length, query and response stay far below [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
+/// Users in one query for live connections. With ids of any length, query and response stay far below
+/// [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
 pub const ONLINE_UIDS_MAX: usize = 5000;
 /// Depth of JSON nesting; deeper bodies are refused.
 pub const JSON_DEPTH_MAX: usize = 64;
-/// Values in one JSON body, including the entries of its lists. An array of byte values counts as one, a text as half a value. A member list of this
-/// size can be stored before the request times out.
+/// Values in one JSON body, including the entries of its lists. An array of byte values counts as one, a text as half a
+/// value. A member list of this size can be stored before the request times out.
 pub const JSON_VALUES_MAX: usize = 500_000;
 /// Larger bodies are parsed on other threads, so that they do not delay other requests. Unit: bytes.
 pub const INLINE_BODY_BYTES_MAX: usize = 64 << 10;
@@ -49,14 +55,18 @@ pub const CHANGE_MEMBERS_MAX: usize = 2000;
 pub const LONG_LIST_MEMBERS: usize = 20_000;
 /// The retry of a long list skips members that were added within this time, see [`LONG_LIST_MEMBERS`].
 pub const LONG_LIST_RETRY_WINDOW: Duration = Duration::from_secs(300);
-/// Maximum size of the uids in one link item that carries a command to online users. Further users go into the next item. Unit: bytes.
+/// Maximum size of the uids in one link item that carries a command to online users. Further users go into the next
+/// item. Unit: bytes.
 pub const COMMAND_RECEIVERS_BYTES: usize = 1 << 20;
 /// Messages of `/message/sendbatch` in flight.
 pub const SENDBATCH_CONCURRENCY: usize = 64;
-/// A `/message/sendbatch` starts no message after this time. The response names the remaining users, and is sent before the request times out.
+/// A `/message/sendbatch` starts no message after this time. The response names the remaining users, and is sent before
+/// the request times out.
 pub const SENDBATCH_TIME_LIMIT: Duration = Duration::from_secs(20);
-const _: () =
-    assert!(SENDBATCH_TIME_LIMIT.as_secs() + SEND_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(), "the last messages are settled in time");
+const _: () = assert!(
+    SENDBATCH_TIME_LIMIT.as_secs() + SEND_DEADLINE.as_secs() < REQUEST_DEADLINE.as_secs(),
+    "the last messages are settled in time"
+);
 /// Largest `limit` of `/channel/messagesync`. Source: `docs/protocol/semantics.md` §8.
 pub const SYNC_LIMIT_MAX: u64 = 10_000;
 /// Edited messages in a response of `/channel/messageupdates`: default and maximum. The SDK for browsers refuses more.
@@ -65,29 +75,33 @@ pub const UPDATES_LIMIT: u32 = 100;
 pub const UPDATES_LIMIT_MAX: u32 = 200;
 /// Largest `request_id` of `/message/update`. Unit: bytes.
 pub const REQUEST_ID_BYTES_MAX: usize = 128;
-/// Messages in one read from the cluster, so that a reply with ordinary messages stays far below [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
+/// Messages in one read from the cluster, so that a reply with ordinary messages stays far below
+/// [`wk_rpc::limits::MESSAGE_BYTES_MAX`].
 pub const READ_PAGE_MESSAGES: u32 = 500;
-/// Maximum size of the messages in one response. When it is reached, a page of `/channel/messagesync` ends and sets `more`, further conversations get
-/// one message each, and further commands wait for the next request. Unit: bytes.
+/// Maximum size of the messages in one response. When it is reached, a page of `/channel/messagesync` ends and sets
+/// `more`, further conversations get one message each, and further commands wait for the next request. Unit: bytes.
 pub const SYNC_BYTES_MAX: usize = 64 << 20;
-/// Memory budget for all responses that are being built or sent. When it is used up, only one response at a time continues, and the others wait. Unit:
-/// KiB.
+/// Memory budget for all responses that are being built or sent. When it is used up, only one response at a time
+/// continues, and the others wait. Unit: KiB.
 pub const RESPONSE_BUDGET_KIB: u32 = 256 << 10;
 /// Memory of each response that does not count towards [`RESPONSE_BUDGET_KIB`]. Most responses are smaller. Unit: KiB.
 pub const UNBUDGETED_RESPONSE_KIB: u32 = 192;
-/// Memory that a response needs while it is built, as a multiple of the size of its stored messages. The messages exist in up to three forms: stored
-/// records, decoded messages and JSON.
+/// Memory that a response needs while it is built, as a multiple of the size of its stored messages. The messages exist
+/// in up to three forms: stored records, decoded messages and JSON.
 pub const RESPONSE_MEMORY_FACTOR: usize = 3;
-/// If one read for a response returns more than this, the response is built on another thread, so that it does not block the sockets. Building a response
-/// of this size takes about 0.1 ms. Unit: bytes.
+/// If one read for a response returns more than this, the response is built on another thread, so that it does not
+/// block the sockets. Building a response of this size takes about 0.1 ms. Unit: bytes.
 pub const INLINE_READ_BYTES_MAX: usize = 16 << 10;
-/// Up to this many conversations are sorted on the thread that serves the sockets. Longer lists are sorted on another thread.
+/// Up to this many conversations are sorted on the thread that serves the sockets. Longer lists are sorted on another
+/// thread.
 pub const INLINE_CONVERSATIONS_MAX: usize = 100;
 /// Maximum number of parallel reads from the cluster for responses. Further reads wait. Each needs up to 6 MiB.
 pub const CONCURRENT_READS_MAX: usize = 64;
-/// Maximum number of parallel reads of conversations and offline commands. Each user has at most one. Further reads wait.
+/// Maximum number of parallel reads of conversations and offline commands. Each user has at most one. Further reads
+/// wait.
 pub const CONCURRENT_SYNCS_MAX: usize = 64;
-/// Maximum number of conversations of one user that operators can list. Older ones are left out, and a metric counts such lists.
+/// Maximum number of conversations of one user that operators can list. Older ones are left out, and a metric counts
+/// such lists.
 pub const CONVERSATIONS_MAX: usize = 200_000;
 /// Conversations in one response of the cluster.
 pub const CONVERSATIONS_PAGE: u32 = 10_000;
@@ -97,7 +111,8 @@ pub const HEADS_PER_QUERY: usize = 10_000;
 pub const SYNC_CHANNELS_MAX: usize = 10_000;
 /// How long the order of a user's conversations is kept for the next page.
 pub const ORDER_CACHE_TTL: Duration = Duration::from_secs(30);
-/// Maximum number of channels in all cached conversation orders. Above it, the oldest orders are removed, and are computed again when needed.
+/// Maximum number of channels in all cached conversation orders. Above it, the oldest orders are removed, and are
+/// computed again when needed.
 pub const ORDER_CACHE_CHANNELS_MAX: usize = 500_000;
 /// Command logs of one user that are read in parallel.
 pub const COMMAND_LOG_CONCURRENCY: usize = 8;
@@ -174,9 +189,11 @@ pub const RETRY_AFTER_S: u64 = 1;
 pub const WEBHOOK_RETENTION_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 /// Age of the oldest messages that can be sent again when an endpoint is added. Source: `docs/protocol/webhooks.md` §9.
 pub const WEBHOOK_REPLAY_WINDOW: Duration = Duration::from_secs(60 * 60);
-/// Attempts to sign in within [`SIGN_INS_WINDOW`] from one address, or from one customer's IPv6 network. A success resets the count.
+/// Attempts to sign in within [`SIGN_INS_WINDOW`] from one address, or from one customer's IPv6 network. A success
+/// resets the count.
 pub const SIGN_INS_PER_ADDRESS_MAX: usize = 5;
-/// Total attempts to sign in within [`SIGN_INS_WINDOW`] from all addresses without an earlier successful sign-in. Each costs about 20 ms of CPU time.
+/// Total attempts to sign in within [`SIGN_INS_WINDOW`] from all addresses without an earlier successful sign-in. Each
+/// costs about 20 ms of CPU time.
 pub const SIGN_INS_PER_NODE_MAX: usize = 250;
 /// See [`SIGN_INS_PER_ADDRESS_MAX`].
 pub const SIGN_INS_WINDOW: Duration = Duration::from_secs(60);
@@ -184,7 +201,8 @@ pub const SIGN_INS_WINDOW: Duration = Duration::from_secs(60);
 pub const KNOWN_ADDRESSES_MAX: usize = 1000;
 /// Time that a browser is remembered after a sign-in.
 pub const KNOWN_BROWSER_TTL: Duration = Duration::from_secs(365 * 86_400);
-/// At most one refused sign-in is written to the audit log in this interval, so that attackers cannot fill it. The log has all of them.
+/// At most one refused sign-in is written to the audit log in this interval, so that attackers cannot fill it. The log
+/// has all of them.
 pub const SIGN_IN_AUDIT_INTERVAL: Duration = Duration::from_secs(60);
 /// Lifetime of an operator's session.
 pub const SESSION_TTL: Duration = Duration::from_secs(12 * 3600);
@@ -193,7 +211,8 @@ pub const PAGE_DEADLINE: Duration = Duration::from_secs(2);
 /// Size at which the audit log begins a new file. One old file is kept. Unit: bytes.
 pub const AUDIT_LOG_BYTES_MAX: u64 = 16 << 20;
 
-const _: () = assert!(BODY_BYTES_MAX >= wk_types::limits::PAYLOAD_BYTES_MAX / 3 * 4 + 4096, "the largest payload fits in base64");
+const _: () =
+    assert!(BODY_BYTES_MAX >= wk_types::limits::PAYLOAD_BYTES_MAX / 3 * 4 + 4096, "the largest payload fits in base64");
 const _: () = assert!(
     ONLINE_UIDS_MAX * (wk_types::limits::ID_BYTES_MAX + 32) * 4 < wk_rpc::limits::MESSAGE_BYTES_MAX,
     "four connections of each user fit one answer"

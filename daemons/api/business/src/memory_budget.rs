@@ -1,9 +1,12 @@
-//! Limits the memory of large responses while they are built and sent. Responses for backends share one budget, and responses for clients share another.
+//! Limits the memory of large responses while they are built and sent. Responses for backends share one budget, and
+//! responses for clients share another.
 //!
-//! A response takes memory from the budget as its messages arrive, and returns it when its last byte is sent. When the budget is used up, a response
-//! drops its last read, waits, and reads it again. One response at a time may exceed the budget, so that responses never deadlock.
+//! A response takes memory from the budget as its messages arrive, and returns it when its last byte is sent. When the
+//! budget is used up, a response drops its last read, waits, and reads it again. One response at a time may exceed the
+//! budget, so that responses never deadlock.
 //!
-//! A user has at most [`USER_LARGE_RESPONSES_MAX`] responses in the budget, so a user who reads slowly delays only their own further responses.
+//! A user has at most [`USER_LARGE_RESPONSES_MAX`] responses in the budget, so a user who reads slowly delays only
+//! their own further responses.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,8 +16,8 @@ use axum::body::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use crate::limits::{
-    CLIENT_READS_MAX, CLIENT_RESPONSE_BUDGET_KIB, CLIENT_SYNC_BYTES_MAX, CONCURRENT_READS_MAX, INLINE_READ_BYTES_MAX, RESPONSE_BUDGET_KIB,
-    RESPONSE_MEMORY_FACTOR, SYNC_BYTES_MAX, UNBUDGETED_RESPONSE_KIB, USER_LARGE_RESPONSES_MAX,
+    CLIENT_READS_MAX, CLIENT_RESPONSE_BUDGET_KIB, CLIENT_SYNC_BYTES_MAX, CONCURRENT_READS_MAX, INLINE_READ_BYTES_MAX,
+    RESPONSE_BUDGET_KIB, RESPONSE_MEMORY_FACTOR, SYNC_BYTES_MAX, UNBUDGETED_RESPONSE_KIB, USER_LARGE_RESPONSES_MAX,
 };
 use crate::thread_pool::move_to_pool;
 
@@ -46,7 +49,8 @@ struct Reservation {
     unused_kib: u32,
     acquired: Option<SemaphorePermit<'static>>,
     overdraft: Option<SemaphorePermit<'static>>,
-    /// Makes the reads of one response wait for memory one after the other. The first read may get enough memory for all of them.
+    /// Makes the reads of one response wait for memory one after the other. The first read may get enough memory for
+    /// all of them.
     wait_lock: Option<Arc<Mutex<()>>>,
     yieldable_permit: Weak<YieldablePermit>,
     /// See [`response_bytes_max`].
@@ -152,7 +156,9 @@ impl Reservation {
             self.add(extra);
         }
         let mut retained = self.acquired.take();
-        let Some(excess_kib) = kib_held(&retained).checked_sub(to_kib(bytes)) else { return (retained, self.overdraft.take()) };
+        let Some(excess_kib) = kib_held(&retained).checked_sub(to_kib(bytes)) else {
+            return (retained, self.overdraft.take());
+        };
         drop(retained.as_mut().and_then(|retained| retained.split(excess_kib as usize)));
         (retained, None)
     }
@@ -171,13 +177,14 @@ pub async fn scope<F: Future>(work: F) -> F::Output {
     BACKEND_BUDGET.scope(work).await
 }
 
-/// Maximum size of the messages in the response that this task builds: [`SYNC_BYTES_MAX`], or less [for a client](for_client).
+/// Maximum size of the messages in the response that this task builds: [`SYNC_BYTES_MAX`], or less [for a
+/// client](for_client).
 pub fn response_bytes_max() -> usize {
     RESERVATION.try_with(|reservation| reservation.borrow().response_bytes_max).unwrap_or(SYNC_BYTES_MAX)
 }
 
-/// Marks this task's request as one of `uid` on the port for clients. Call it before the first read. The response then has a lower size limit, and uses
-/// the budget of clients.
+/// Marks this task's request as one of `uid` on the port for clients. Call it before the first read. The response then
+/// has a lower size limit, and uses the budget of clients.
 pub fn use_client_budget(uid: &str) {
     // Outside of a request there is no response.
     RESERVATION
@@ -194,8 +201,8 @@ pub fn is_client_request() -> bool {
     RESERVATION.try_with(|reservation| std::ptr::eq(reservation.borrow().budget, &CLIENT_BUDGET)).unwrap_or(false)
 }
 
-/// Reads a part of a response, and counts its `size` in the budget. If the budget is used up, waits for memory and reads again. Outside of a request,
-/// no budget applies.
+/// Reads a part of a response, and counts its `size` in the budget. If the budget is used up, waits for memory and
+/// reads again. Outside of a request, no budget applies.
 ///
 /// # Errors
 /// Errors of `read`.
@@ -214,9 +221,13 @@ where
         if size(&reply) > INLINE_READ_BYTES_MAX {
             move_to_pool().await;
         }
-        let Err(missing_kib) = RESERVATION.with(|reservation| reservation.borrow_mut().try_reserve(size(&reply))) else { return Ok(reply) };
+        let Err(missing_kib) = RESERVATION.with(|reservation| reservation.borrow_mut().try_reserve(size(&reply)))
+        else {
+            return Ok(reply);
+        };
         drop((reply, held_permit));
-        let wait_lock = RESERVATION.with(|reservation| Arc::clone(reservation.borrow_mut().wait_lock.get_or_insert_default()));
+        let wait_lock =
+            RESERVATION.with(|reservation| Arc::clone(reservation.borrow_mut().wait_lock.get_or_insert_default()));
         let _guard = wait_lock.lock().await;
         if RESERVATION.with(|reservation| reservation.borrow().overdraft.is_some()) {
             continue;
@@ -231,8 +242,10 @@ where
         // Cancel-safe: the branch that is not chosen gives up its place in the queue.
         tokio::select! {
             biased;
-            Ok(extra) = budget.kib_permits.acquire_many(missing_kib.min(budget.kib_max)) => RESERVATION.with(|reservation| reservation.borrow_mut().add(extra)),
-            Ok(overdraft) = budget.overdraft.acquire() => RESERVATION.with(|reservation| reservation.borrow_mut().overdraft = Some(overdraft)),
+            Ok(extra) = budget.kib_permits.acquire_many(missing_kib.min(budget.kib_max)) =>
+                RESERVATION.with(|reservation| reservation.borrow_mut().add(extra)),
+            Ok(overdraft) = budget.overdraft.acquire() =>
+                RESERVATION.with(|reservation| reservation.borrow_mut().overdraft = Some(overdraft)),
             else => {}
         }
         if let Some((semaphore, held_permit)) = released {
@@ -246,7 +259,8 @@ pub fn into_body(mut body: Vec<u8>) -> Bytes {
     if to_kib(body.len()) <= UNBUDGETED_RESPONSE_KIB {
         return body.into();
     }
-    let Ok((acquired, overdraft)) = RESERVATION.try_with(|reservation| reservation.borrow_mut().shrink_to(body.len())) else {
+    let Ok((acquired, overdraft)) = RESERVATION.try_with(|reservation| reservation.borrow_mut().shrink_to(body.len()))
+    else {
         return body.into();
     };
     body.shrink_to_fit();
@@ -295,8 +309,8 @@ mod tests {
         }
     }
 
-    /// Each response alone is larger than the budget. All of them must finish. Their total memory must stay below the sum of the budget, one whole
-    /// response, and the replies that are not yet counted.
+    /// Each response alone is larger than the budget. All of them must finish. Their total memory must stay below the
+    /// sum of the budget, one whole response, and the replies that are not yet counted.
     #[tokio::test]
     async fn large_responses_stay_within_budget_and_all_finish() {
         const PART: usize = 1 << 20;
@@ -339,7 +353,8 @@ mod tests {
         let budget: &'static Budget = Box::leak(Box::new(Budget::new(1 << 10, CONCURRENT_READS_MAX)));
         let semaphore = Arc::new(Semaphore::new(1));
         let acquire = || Arc::clone(&semaphore).acquire_owned();
-        let acquired = (budget.kib_permits.acquire_many(budget.kib_max).await.unwrap(), budget.overdraft.acquire().await.unwrap());
+        let acquired =
+            (budget.kib_permits.acquire_many(budget.kib_max).await.unwrap(), budget.overdraft.acquire().await.unwrap());
         let permit = acquire().await.unwrap();
         let large = tokio::spawn(budget.scope(async move {
             let _permit = YieldablePermit::new(permit);

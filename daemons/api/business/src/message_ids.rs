@@ -14,10 +14,12 @@ use crate::node::Node;
 /// Maximum number of ids in an error text.
 const LISTED_IDS_MAX: usize = 5;
 
-/// Resolves requested ids, in the same order. Only rounded ids are looked up. An id without a message stays as it was written.
+/// Resolves requested ids, in the same order. Only rounded ids are looked up. An id without a message stays as it was
+/// written.
 ///
 /// # Errors
-/// [`ApiError`] when an id could mean several messages of the channel, when there are too many ids, or when the cluster does not respond (`error_text`).
+/// [`ApiError`] when an id could mean several messages of the channel, when there are too many ids, or when the cluster
+/// does not respond (`error_text`).
 pub async fn resolve_ids(
     node: &dyn Node,
     channel: &ChannelKey,
@@ -29,7 +31,8 @@ pub async fn resolve_ids(
     requested.into_iter().map(|requested| select_id(requested, &candidates)).collect()
 }
 
-/// Second attempt for ids that matched no message, and may have been rounded. Maps each such id to a message, if exactly one message matches it.
+/// Second attempt for ids that matched no message, and may have been rounded. Maps each such id to a message, if
+/// exactly one message matches it.
 ///
 /// # Errors
 /// Same as [`resolve_ids`].
@@ -57,7 +60,8 @@ async fn find_candidates(
     error_text: &'static str,
 ) -> Result<Vec<MessageId>, ApiError> {
     let rounded = requested.iter().filter(|requested| !requested.is_exact());
-    let ranges: Vec<_> = rounded.map(|requested| pb::IdRange { first: requested.first, last: requested.last }).collect();
+    let ranges: Vec<_> =
+        rounded.map(|requested| pb::IdRange { first: requested.first, last: requested.last }).collect();
     if ranges.len() > FIND_MESSAGES_MAX {
         return Err(ApiError::Refused(format!("at most {FIND_MESSAGES_MAX} messages at a time").into()));
     }
@@ -73,7 +77,10 @@ async fn find_candidates(
 
 /// Selects the id in `candidates` that `requested` refers to. `candidates` must be sorted.
 fn select_id(requested: RequestedId, candidates: &[MessageId]) -> Result<MessageId, ApiError> {
-    let (from, to) = (candidates.partition_point(|id| *id < requested.first), candidates.partition_point(|id| *id <= requested.last));
+    let (from, to) = (
+        candidates.partition_point(|id| *id < requested.first),
+        candidates.partition_point(|id| *id <= requested.last),
+    );
     match candidates.get(from..to).unwrap_or_default() {
         _ if requested.is_exact() => Ok(requested.literal),
         [] => Ok(requested.literal),
@@ -84,7 +91,8 @@ fn select_id(requested: RequestedId, candidates: &[MessageId]) -> Result<Message
                 quoted.push(format!("{} more", ambiguous.len() - LISTED_IDS_MAX));
             }
             let text = format!(
-                "the message id {} has been rounded, as JavaScript does it, and could mean {} messages: {}. Send the id as text, as message_idstr has it",
+                "the message id {} has been rounded, as JavaScript does it, and could mean {} messages: {}. Send the \
+                 id as text, as message_idstr has it",
                 requested.literal,
                 ambiguous.len(),
                 quoted.join(", ")
@@ -101,12 +109,17 @@ mod tests {
     #[test]
     fn rounded_id_resolves_only_when_unambiguous() {
         let requested = RequestedId::parse_number("2134882005774475300").unwrap();
-        let [first, other, out_of_range] = [2_134_882_005_774_475_264, 2_134_882_005_774_475_265, 2_134_882_005_774_475_520];
+        let [first, other, out_of_range] =
+            [2_134_882_005_774_475_264, 2_134_882_005_774_475_265, 2_134_882_005_774_475_520];
         assert_eq!(select_id(requested, &[1, other, out_of_range]), Ok(other));
         assert_eq!(select_id(requested, &[1, out_of_range]), Ok(requested.literal));
         assert_eq!(select_id(RequestedId::exact(other), &[first, other]), Ok(other));
         let text = select_id(requested, &[first, other, out_of_range]).unwrap_err().to_string();
-        assert!(text.contains("2134882005774475300 ") && text.contains(r#""2134882005774475264", "2134882005774475265". Send"#), "{text}");
+        assert!(
+            text.contains("2134882005774475300 ")
+                && text.contains(r#""2134882005774475264", "2134882005774475265". Send"#),
+            "{text}"
+        );
         let many: Vec<i64> = (0..9).map(|n| first + n).collect();
         assert!(select_id(requested, &many).unwrap_err().to_string().contains(r#"268", 4 more. Send"#));
     }

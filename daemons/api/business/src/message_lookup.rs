@@ -48,10 +48,12 @@ pub async fn find_all(node: &dyn Node, request: FindMessages) -> Result<SyncedMe
             LookupKey::Id(id) => LookupKey::Id(fallback_ids.get(&id).copied().unwrap_or(id)),
             other => other,
         });
-        messages = find(node, &channel, &keys.collect::<Vec<_>>()).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+        messages =
+            find(node, &channel, &keys.collect::<Vec<_>>()).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     }
-    let hidden_seq =
-        history_start::hidden_seq(node, &request.login_uid, &channel).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let hidden_seq = history_start::hidden_seq(node, &request.login_uid, &channel)
+        .await
+        .map_err(|err| internal_error(READ_FAILED, &err))?;
     messages.retain(|message| message.message_seq > u64::from(hidden_seq));
     Ok(SyncedMessages { messages, ..SyncedMessages::default() })
 }
@@ -79,17 +81,20 @@ pub async fn find_one(node: &dyn Node, request: FindMessage) -> Result<Option<Me
     let mut found = find(node, &channel, &[key]).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     if found.is_empty()
         && is_id
-        && let Some(id) = resolve_fallback_ids(node, &channel, std::iter::once(requested), READ_FAILED).await?.into_values().next()
+        && let Some(id) =
+            resolve_fallback_ids(node, &channel, std::iter::once(requested), READ_FAILED).await?.into_values().next()
     {
         found = find(node, &channel, &[LookupKey::Id(id)]).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     }
-    let hidden_seq =
-        history_start::hidden_seq(node, &request.login_uid, &channel).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let hidden_seq = history_start::hidden_seq(node, &request.login_uid, &channel)
+        .await
+        .map_err(|err| internal_error(READ_FAILED, &err))?;
     found.retain(|message| message.message_seq > u64::from(hidden_seq));
     Ok(found.into_iter().find(|message| client_msg_no.is_empty() || message.client_msg_no == client_msg_no))
 }
 
-/// `GET /message/byclientmsgno`: returns the newest message with this client number. A person channel is named by its internal id.
+/// `GET /message/byclientmsgno`: returns the newest message with this client number. A person channel is named by its
+/// internal id.
 pub async fn find_by_client_msg_no(
     node: &dyn Node,
     channel_id: &str,
@@ -122,14 +127,16 @@ fn find_request(channel: &ChannelKey, keys: &[LookupKey]) -> pb::FindRequest {
     request
 }
 
-/// Finds messages, in the order of `keys`. `keys` must have the sequences first, then the ids, then the client numbers. Reading stops once the
-/// response has [`SYNC_BYTES_MAX`].
+/// Finds messages, in the order of `keys`. `keys` must have the sequences first, then the ids, then the client numbers.
+/// Reading stops once the response has [`SYNC_BYTES_MAX`].
 async fn find(node: &dyn Node, channel: &ChannelKey, keys: &[LookupKey]) -> Result<Vec<MessageResp>, NodeError> {
     let mut rest = keys;
     let mut found = Vec::new();
     let mut bytes = 0;
     while !rest.is_empty() && bytes < SYNC_BYTES_MAX {
-        let reply = memory_budget::read(|| node.find(find_request(channel, rest)), |reply: &pb::FindReply| reply.records.len()).await?;
+        let reply =
+            memory_budget::read(|| node.find(find_request(channel, rest)), |reply: &pb::FindReply| reply.records.len())
+                .await?;
         bytes += reply.records.len();
         found.extend(decode_page(channel, &reply.records)?);
         let processed = usize::try_from(reply.done).unwrap_or(usize::MAX).clamp(1, rest.len());

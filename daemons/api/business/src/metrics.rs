@@ -185,45 +185,79 @@ impl ApiMetrics {
     /// Registers the metrics.
     pub fn new(metrics: &Metrics) -> Self {
         Self {
-            requests: metrics.counter_vec("wk_api_requests_total", "Answered requests by class of the answer.", "class", &CLASS_LABELS),
+            requests: metrics.counter_vec(
+                "wk_api_requests_total",
+                "Answered requests by class of the answer.",
+                "class",
+                &CLASS_LABELS,
+            ),
             unavailable: metrics.counter_vec(
                 "wk_api_unavailable_total",
                 "Requests answered 503, by reason.",
                 "reason",
                 &UNAVAILABLE_LABELS,
             ),
-            request_seconds: metrics.histogram("wk_api_request_seconds", "Time from request to answer. Unit: s.", LATENCY_BUCKETS_S),
+            request_seconds: metrics.histogram(
+                "wk_api_request_seconds",
+                "Time from request to answer. Unit: s.",
+                LATENCY_BUCKETS_S,
+            ),
             requests_in_flight: metrics.gauge("wk_api_requests_in_flight", "Requests under way."),
             connections: metrics.gauge("wk_api_connections", "Open HTTP connections."),
-            owner_retries: metrics
-                .counter("wk_api_owner_retries_total", "Retried calls to workers that were unavailable or were moving users or channels."),
+            owner_retries: metrics.counter(
+                "wk_api_owner_retries_total",
+                "Retried calls to workers that were unavailable or were moving users or channels.",
+            ),
             forward_retries: metrics.counter(
                 "wk_api_passed_again_total",
                 "Requests that were forwarded again, because the serving node failed while it handled them.",
             ),
             webhook_messages: metrics.counter("wk_api_webhook_messages_total", "Messages that webhooks have taken."),
-            webhook_notices: metrics
-                .counter("wk_api_webhook_notices_total", "Notices about users that webhooks have taken: offline, online status."),
-            webhook_lost: metrics
-                .counter("wk_api_webhook_lost_total", "Notices about users that no webhook will get: too old, or too many."),
-            webhook_failures: metrics.counter("wk_api_webhook_failures_total", "Requests to webhooks that failed. Each is made again."),
-            webhook_poison: metrics
-                .counter("wk_api_webhook_poison_total", "Records of stored messages that could not be read for webhooks."),
-            webhook_pending: metrics.gauge("wk_api_webhook_pending", "Messages that were read for webhooks and not taken by them yet."),
-            webhook_seconds: metrics.histogram("wk_api_webhook_seconds", "Time of a request to a webhook. Unit: s.", LATENCY_BUCKETS_S),
+            webhook_notices: metrics.counter(
+                "wk_api_webhook_notices_total",
+                "Notices about users that webhooks have taken: offline, online status.",
+            ),
+            webhook_lost: metrics.counter(
+                "wk_api_webhook_lost_total",
+                "Notices about users that no webhook will get: too old, or too many.",
+            ),
+            webhook_failures: metrics
+                .counter("wk_api_webhook_failures_total", "Requests to webhooks that failed. Each is made again."),
+            webhook_poison: metrics.counter(
+                "wk_api_webhook_poison_total",
+                "Records of stored messages that could not be read for webhooks.",
+            ),
+            webhook_pending: metrics
+                .gauge("wk_api_webhook_pending", "Messages that were read for webhooks and not taken by them yet."),
+            webhook_seconds: metrics.histogram(
+                "wk_api_webhook_seconds",
+                "Time of a request to a webhook. Unit: s.",
+                LATENCY_BUCKETS_S,
+            ),
             hook_messages: metrics.counter_vec(
                 "wk_api_hook_messages_total",
                 "Messages checked by hooks.beforeSend, by verdict.",
                 "verdict",
                 &VERDICT_LABELS,
             ),
-            hook_seconds: metrics.histogram("wk_api_hook_seconds", "Time of a request to hooks.beforeSend. Unit: s.", LATENCY_BUCKETS_S),
-            hook_down: metrics.gauge("wk_api_hook_away", "1 while hooks.beforeSend does not answer, and is not asked about messages."),
+            hook_seconds: metrics.histogram(
+                "wk_api_hook_seconds",
+                "Time of a request to hooks.beforeSend. Unit: s.",
+                LATENCY_BUCKETS_S,
+            ),
+            hook_down: metrics.gauge(
+                "wk_api_hook_away",
+                "1 while hooks.beforeSend does not answer, and is not asked about messages.",
+            ),
             hook_last_response: LastResponse::default(),
             datasource_last_response: LastResponse::default(),
             datasource_down: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),
-            gather_failures: metrics.counter("wk_api_gather_failures_total", "Daemons that did not answer when metrics were gathered."),
-            alert_failures: metrics.counter("wk_api_alert_failures_total", "Alerts that their receivers did not take. Each is sent again."),
+            gather_failures: metrics
+                .counter("wk_api_gather_failures_total", "Daemons that did not answer when metrics were gathered."),
+            alert_failures: metrics.counter(
+                "wk_api_alert_failures_total",
+                "Alerts that their receivers did not take. Each is sent again.",
+            ),
             conversations_truncated: metrics.counter(
                 "wk_api_conversations_cut_total",
                 "Lists for operators that left conversations out, because a user has more than 200,000.",
@@ -234,7 +268,8 @@ impl ApiMetrics {
     /// Whether the hook did not respond the last time. [`Self::hook_down`] is set only after many failures.
     #[must_use]
     pub fn is_hook_unresponsive(&self) -> bool {
-        self.hook_last_response.is_missing() || self.hook_down.get() == 1 && self.hook_last_response.parse_error().is_none()
+        self.hook_last_response.is_missing()
+            || self.hook_down.get() == 1 && self.hook_last_response.parse_error().is_none()
     }
 
     /// Whether the datasource did not respond the last time.

@@ -1,5 +1,6 @@
-//! Access to the rest of the node for requests: reads from the cluster, writes through [`owners`], message ids, and sent messages with their
-//! [`pending_sends`]. [`monitor`] shows the processes of the node to operators, and [`gather`] collects the metrics of all of them.
+//! Access to the rest of the node for requests: reads from the cluster, writes through [`owners`], message ids, and
+//! sent messages with their [`pending_sends`]. [`monitor`] shows the processes of the node to operators, and [`gather`]
+//! collects the metrics of all of them.
 
 pub mod gather;
 pub mod monitor;
@@ -40,7 +41,8 @@ pub enum NodeError {
     /// A disk of the node is nearly full. Nothing was stored.
     #[error("a disk of the node is nearly full")]
     DiskFull,
-    /// The channel worker could not store the message, or two workers crashed while they handled it. It may still be stored.
+    /// The channel worker could not store the message, or two workers crashed while they handled it. It may still be
+    /// stored.
     #[error("message was given up")]
     SendFailed,
     /// UNTIL 0.4: either `SendFailed` or `Importing`. A channel worker of an earlier release does not report which one.
@@ -82,16 +84,22 @@ pub trait Node: Send + Sync + 'static {
     ) -> Result<cluster::ConversationsReply, NodeError>;
     /// Conversations of a user that have new messages.
     async fn changed_conversations(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError>;
-    /// Heads of channels, each with its newest messages above a floor. If the response reaches its size limit, it has only the first channels, but at
-    /// least one.
-    async fn recent_messages(&self, channels: Vec<cluster::HeadOf>, limit: u32) -> Result<Vec<cluster::Recent>, NodeError>;
-    /// Changes data that no worker owns: positions in conversations, sync records of offline commands and their acknowledgement. These changes are idempotent.
+    /// Heads of channels, each with its newest messages above a floor. If the response reaches its size limit, it has
+    /// only the first channels, but at least one.
+    async fn recent_messages(
+        &self,
+        channels: Vec<cluster::HeadOf>,
+        limit: u32,
+    ) -> Result<Vec<cluster::Recent>, NodeError>;
+    /// Changes data that no worker owns: positions in conversations, sync records of offline commands and their
+    /// acknowledgement. These changes are idempotent.
     async fn propose(&self, commands: Vec<cluster::Command>) -> Result<(), NodeError>;
     /// Feature level of the cluster, see [`wk_types::features`].
     fn feature_level(&self) -> u32 {
         RETENTION
     }
-    /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was ever restored.
+    /// Number that grows each time a backup is restored, because a restore may undo edits of messages. 0: no backup was
+    /// ever restored.
     fn content_epoch(&self) -> u64 {
         0
     }
@@ -103,8 +111,9 @@ pub trait Node: Send + Sync + 'static {
     async fn delete_messages(&self, request: cluster::FindRequest) -> Result<u64, NodeError>;
     /// Deletes the oldest messages of a channel. Returns their number.
     async fn clear_messages(&self, request: cluster::ClearRequest) -> Result<u64, NodeError>;
-    /// Tells the owner of a channel that streams may have been marked as deleted, so that it refuses their next event. Later events use the same link,
-    /// so they cannot overtake the notice. If it is lost, the owner notices the mark when it reads the stream again.
+    /// Tells the owner of a channel that streams may have been marked as deleted, so that it refuses their next event.
+    /// Later events use the same link, so they cannot overtake the notice. If it is lost, the owner notices the mark
+    /// when it reads the stream again.
     fn announce_deletion(&self, channel: &cluster::ChannelRef);
     /// Stores a token through the owner of the uid. Returns 200, or the reason of a refusal.
     async fn set_token(&self, request: worker::SetTokenRequest) -> Result<u32, NodeError>;
@@ -122,8 +131,8 @@ pub trait Node: Send + Sync + 'static {
     fn supports_events(&self) -> bool;
     /// Sends an event of a stream to the owner of its channel, and returns the outcome.
     async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError>;
-    /// Notifies online clients that a message was edited, without waiting. A lost notice does no harm, because clients also fetch edits when a chat
-    /// is opened.
+    /// Notifies online clients that a message was edited, without waiting. A lost notice does no harm, because clients
+    /// also fetch edits when a chat is opened.
     fn announce_edit(&self, _notice: &EditNotice<'_>) {}
     /// Stored state of streams.
     async fn stored_events(&self, request: cluster::EventsRequest) -> Result<Vec<cluster::Events>, NodeError>;
@@ -131,7 +140,8 @@ pub trait Node: Send + Sync + 'static {
     async fn running_events(&self, request: cluster::EventsRequest) -> Vec<cluster::Events>;
     /// A fresh message id.
     async fn next_message_id(&self) -> Result<MessageId, NodeError>;
-    /// Sends an encoded `ChannelSend` with this id to the owner of the bucket. Returns whether the message was stored or refused by the rules.
+    /// Sends an encoded `ChannelSend` with this id to the owner of the bucket. Returns whether the message was stored
+    /// or refused by the rules.
     async fn send(&self, bucket: Bucket, message_id: MessageId, body: Bytes) -> Result<Sendack, NodeError>;
 }
 
@@ -193,7 +203,11 @@ impl Node for LiveNode {
         Ok(self.data.news(request).await?)
     }
 
-    async fn recent_messages(&self, channels: Vec<cluster::HeadOf>, limit: u32) -> Result<Vec<cluster::Recent>, NodeError> {
+    async fn recent_messages(
+        &self,
+        channels: Vec<cluster::HeadOf>,
+        limit: u32,
+    ) -> Result<Vec<cluster::Recent>, NodeError> {
         Ok(self.data.recent_messages(channels, limit).await?)
     }
 
@@ -299,15 +313,24 @@ impl Node for LiveNode {
         }
         trace::record(Step::Accepted, message_id);
         let waiter = self.pending_sends.register(message_id);
-        let settled = self.links.push_to_owner_acked(Outgoing { bucket, kind: Kind::ChannelSend, body, keep: Keep::UntilSettled });
+        let settled = self.links.push_to_owner_acked(Outgoing {
+            bucket,
+            kind: Kind::ChannelSend,
+            body,
+            keep: Keep::UntilSettled,
+        });
         match timeout(SEND_DEADLINE, waiter.wait(settled)).await {
             Ok(Some(ApiSendack { ack, .. })) if ack.reason != Reason::SYSTEM_ERROR => {
                 trace::record_response(Step::Responded, message_id, ack.reason);
                 Ok(ack)
             }
-            // UNTIL 0.4: this arm. A channel worker of an earlier release does not say why it could not store the message.
+            // UNTIL 0.4: this arm. A channel worker of an earlier release does not say why it could not store the
+            // message.
             Ok(Some(ApiSendack { code: None, .. })) => {
-                let is_full = matches!(gather::cluster_problem(&self.owners.table()).await, Some(gather::ClusterProblem::DiskFull(_)));
+                let is_full = matches!(
+                    gather::cluster_problem(&self.owners.table()).await,
+                    Some(gather::ClusterProblem::DiskFull(_))
+                );
                 Err(if is_full { NodeError::DiskFull } else { NodeError::SendFailedLegacy })
             }
             Ok(response) => Err(match response.and_then(|response| response.code) {
@@ -320,8 +343,8 @@ impl Node for LiveNode {
     }
 }
 
-/// Retries a call to the cluster until it succeeds, is refused permanently, or the deadline passes. A cluster daemon that is being replaced is
-/// back before the deadline.
+/// Retries a call to the cluster until it succeeds, is refused permanently, or the deadline passes. A cluster daemon
+/// that is being replaced is back before the deadline.
 async fn with_retries<T, F>(call: impl Fn() -> F + Send + Sync) -> Result<T, NodeError>
 where
     T: Send,

@@ -1,7 +1,8 @@
 //! Offline commands: command messages that are kept until their user fetches them (`docs/protocol/semantics.md` §9).
 //!
-//! There is no queue. The waiting commands are those above the user's position in the command logs of the user's channels. Each response is stored as
-//! a *sync record*. An acknowledgement moves the user's positions to those of one record, so only commands that a device has received are acknowledged.
+//! There is no queue. The waiting commands are those above the user's position in the command logs of the user's
+//! channels. Each response is stored as a *sync record*. An acknowledgement moves the user's positions to those of one
+//! record, so only commands that a device has received are acknowledged.
 
 use futures_util::{StreamExt as _, stream};
 use wk_proto::cluster::v1 as pb;
@@ -11,7 +12,9 @@ use wk_types::channel::CMD_SUFFIX;
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::access::{is_receiver_of, to_unavailable};
-use crate::conversations::{ConversationPager, READ_FAILED, ReadPermits, changed_conversations, head_query, read_recent, with_channel_key};
+use crate::conversations::{
+    ConversationPager, READ_FAILED, ReadPermits, changed_conversations, head_query, read_recent, with_channel_key,
+};
 use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
 use crate::error::{ApiError, internal_error};
 use crate::events::view::{fill_stream_state, stream_messages};
@@ -30,9 +33,13 @@ pub async fn sync(node: &dyn Node, permits: &ReadPermits, request: CommandSync) 
     sync_inner(node, permits, request, false).await
 }
 
-/// Like [`sync`], for requests of users: returns only commands of channels from which the user still receives. A stored conversation alone does not
-/// prove that.
-pub async fn sync_for_user(node: &dyn Node, permits: &ReadPermits, request: CommandSync) -> Result<Vec<MessageResp>, ApiError> {
+/// Like [`sync`], for requests of users: returns only commands of channels from which the user still receives. A stored
+/// conversation alone does not prove that.
+pub async fn sync_for_user(
+    node: &dyn Node,
+    permits: &ReadPermits,
+    request: CommandSync,
+) -> Result<Vec<MessageResp>, ApiError> {
     sync_inner(node, permits, request, true).await
 }
 
@@ -51,10 +58,14 @@ async fn sync_inner(
     let mut pending = pending_logs(node, &request.uid).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     if check_membership {
         let channels: Vec<_> = pending.iter().map(|(log, _)| ChannelKey::new(log.routing_id(), log.kind)).collect();
-        let mut is_receiver = is_receiver_of(node, &request.uid, &channels, false).await.map_err(to_unavailable(READ_FAILED))?.into_iter();
+        let mut is_receiver = is_receiver_of(node, &request.uid, &channels, false)
+            .await
+            .map_err(to_unavailable(READ_FAILED))?
+            .into_iter();
         pending.retain(|_| is_receiver.next() == Some(true));
     }
-    let (messages, positions) = read_commands(node, pending, limit).await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
+    let (messages, positions) =
+        read_commands(node, pending, limit).await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     if !positions.is_empty() {
         let record_sync = Change::Offer(pb::Offer { uid: request.uid.clone(), channels: positions });
         match propose(node, request.uid, record_sync).await {
@@ -66,8 +77,8 @@ async fn sync_inner(
     Ok(messages)
 }
 
-/// `POST /message/syncack`: acknowledges the sync record whose last or largest sequence equals `last_message_seq`. If no record matches, it acknowledges the
-/// oldest one. Without any record, it succeeds and changes nothing.
+/// `POST /message/syncack`: acknowledges the sync record whose last or largest sequence equals `last_message_seq`. If
+/// no record matches, it acknowledges the oldest one. Without any record, it succeeds and changes nothing.
 pub async fn acknowledge(node: &dyn Node, request: CommandSyncAck) -> Result<Status, ApiError> {
     if request.uid.trim().is_empty() {
         return Err(ApiError::bad_request("用户UID不能为空！"));
@@ -94,22 +105,32 @@ async fn pending_logs(node: &dyn Node, uid: &str) -> Result<Vec<(ChannelKey, u32
         (ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands)
     };
     let (kinds, conversations_max) = (KIND_COMMANDS, CONVERSATIONS_PAGE);
-    if let Some(changed) =
-        changed_conversations(node, pb::NewsRequest { uid: uid.to_owned(), kinds, conversations_max, ..Default::default() }).await?
+    if let Some(changed) = changed_conversations(
+        node,
+        pb::NewsRequest { uid: uid.to_owned(), kinds, conversations_max, ..Default::default() },
+    )
+    .await?
     {
-        return Ok(changed.into_iter().filter_map(|changed| with_channel_key(changed.conversation?)).map(to_command_log).collect());
+        return Ok(changed
+            .into_iter()
+            .filter_map(|changed| with_channel_key(changed.conversation?))
+            .map(to_command_log)
+            .collect());
     }
-    let has_new_commands = |((_, floor), recent): &((ChannelKey, u32), pb::Recent)| recent.head.is_some_and(|head| head.last > *floor);
+    let has_new_commands =
+        |((_, floor), recent): &((ChannelKey, u32), pb::Recent)| recent.head.is_some_and(|head| head.last > *floor);
     let (mut pages, mut pending) = (ConversationPager::new(node, uid), Vec::new());
     while let Some(rows) = pages.next_page().await? {
-        let logs: Vec<_> = rows.into_iter().filter(|(_, row)| row.kinds & KIND_COMMANDS != 0).map(to_command_log).collect();
+        let logs: Vec<_> =
+            rows.into_iter().filter(|(_, row)| row.kinds & KIND_COMMANDS != 0).map(to_command_log).collect();
         let heads = read_recent(node, &logs, |(channel, floor)| head_query("", channel, *floor), 0).await?;
         pending.extend(logs.into_iter().zip(heads).filter(has_new_commands).map(|(to_command_log, _)| to_command_log));
     }
     Ok(pending)
 }
 
-/// Reads the oldest messages of these logs, at most `limit` in total. Also returns the last sequence that was read in each log.
+/// Reads the oldest messages of these logs, at most `limit` in total. Also returns the last sequence that was read in
+/// each log.
 async fn read_commands(
     node: &dyn Node,
     pending: Vec<(ChannelKey, u32)>,
@@ -124,12 +145,18 @@ async fn read_commands(
     let mut messages = Vec::new();
     let mut positions = Vec::new();
     let mut bytes = 0;
-    while messages.len() < limit && positions.len() < COMMAND_SYNC_CHANNELS_MAX && bytes < memory_budget::response_bytes_max() {
+    while messages.len() < limit
+        && positions.len() < COMMAND_SYNC_CHANNELS_MAX
+        && bytes < memory_budget::response_bytes_max()
+    {
         let Some(page) = pages.next().await else { break };
         let (channel, mut page) = page?;
         page.truncate(limit - messages.len());
         let Some(last) = page.last() else { continue };
-        positions.push(pb::Position { channel: Some(channel_ref(&channel)), seq: u32::try_from(last.message_seq).unwrap_or(u32::MAX) });
+        positions.push(pb::Position {
+            channel: Some(channel_ref(&channel)),
+            seq: u32::try_from(last.message_seq).unwrap_or(u32::MAX),
+        });
         fill_stream_state(node, stream_messages(&channel, &mut page).collect(), "").await?;
         bytes += page.iter().map(|message| message.payload.len()).sum::<usize>();
         messages.extend(page);

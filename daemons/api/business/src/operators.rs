@@ -1,7 +1,7 @@
 //! Operators of this node: names, passwords, rights and sessions (`docs/protocol/http.md` §10).
 //!
-//! Operators come from `auth.users`, or were created in the manager's pages ([`stored_operators`]). There is also [`ADMIN`], whose password is
-//! `manager.password`, or is generated at the first start. [`manage`] changes operators.
+//! Operators come from `auth.users`, or were created in the manager's pages ([`stored_operators`]). There is also
+//! [`ADMIN`], whose password is `manager.password`, or is generated at the first start. [`manage`] changes operators.
 
 pub mod access_service;
 mod attempts;
@@ -119,7 +119,8 @@ impl Authenticator {
         let folder = config.data_path().join("api");
         let secret = match config.jwt.secret.expose() {
             "" => load_or_create_secret(&folder).unwrap_or_else(|err| {
-                tracing::warn!(%err, folder = %folder.display(), "operators have to sign in again after each restart of the api");
+                tracing::warn!(%err, folder = %folder.display(),
+                    "operators have to sign in again after each restart of the api");
                 random_secret().unwrap_or_default()
             }),
             configured => configured.to_owned(),
@@ -158,8 +159,13 @@ impl Authenticator {
     fn audit_refusal(&self, address: IpAddr, name: &str) {
         if let Some(suppressed) = self.refusal_audit_limit.check() {
             let shortened: String = name.chars().take(AUDITED_NAME_CHARS_MAX).collect();
-            let result = if suppressed == 0 { "refused".to_owned() } else { format!("refused; the log has {suppressed} more") };
-            self.audit_log.record("?", &Action::TrySignIn { name: shortened.into(), address: address.to_string().into() }, &result);
+            let result =
+                if suppressed == 0 { "refused".to_owned() } else { format!("refused; the log has {suppressed} more") };
+            self.audit_log.record(
+                "?",
+                &Action::TrySignIn { name: shortened.into(), address: address.to_string().into() },
+                &result,
+            );
         }
     }
 
@@ -200,7 +206,10 @@ impl Authenticator {
 
     /// Returns the hash in the password file. Empty: there is none.
     fn admin_hash(&self) -> String {
-        let hash = self.password_file.read_hash().inspect_err(|err| tracing::warn!(%err, "the password of admin cannot be read"));
+        let hash = self
+            .password_file
+            .read_hash()
+            .inspect_err(|err| tracing::warn!(%err, "the password of admin cannot be read"));
         hash.ok().flatten().unwrap_or_default()
     }
 
@@ -211,7 +220,8 @@ impl Authenticator {
 
     /// Returns whether [`ADMIN`] has a password, and is not an entry of `auth.users`.
     fn has_admin(&self) -> bool {
-        !self.users.iter().any(|user| &*user.name == ADMIN) && (!self.admin_password.is_empty() || !self.admin_hash().is_empty())
+        !self.users.iter().any(|user| &*user.name == ADMIN)
+            && (!self.admin_password.is_empty() || !self.admin_hash().is_empty())
     }
 
     /// Returns the account with this name. The configuration has priority.
@@ -234,7 +244,8 @@ impl Authenticator {
         Some(Operator { name: name.into(), rights })
     }
 
-    /// Returns the *fingerprint* of an operator: a keyed hash of the password. Each session contains it, so a new password ends all sessions.
+    /// Returns the *fingerprint* of an operator: a keyed hash of the password. Each session contains it, so a new
+    /// password ends all sessions.
     fn fingerprint(&self, name: &str) -> String {
         let password = match self.account(name) {
             Some(Account::Configured(user)) => user.password.clone(),
@@ -250,7 +261,8 @@ impl Authenticator {
         format!("program {}", self.fingerprint(name))
     }
 
-    /// COMPAT: programs that know `jwt.secret` sign tokens for names in `auth.users`, without a fingerprint. Earlier releases did the same.
+    /// COMPAT: programs that know `jwt.secret` sign tokens for names in `auth.users`, without a fingerprint. Earlier
+    /// releases did the same.
     fn allows_external_tokens(&self, name: &str) -> bool {
         self.users.iter().any(|user| &*user.name == name)
     }
@@ -258,7 +270,8 @@ impl Authenticator {
     fn issue(&self, operator: &Operator, ttl: Duration, fingerprint: String) -> (String, u64) {
         let now_s = now_s();
         let exp = now_s.saturating_add(ttl.as_secs());
-        let claims = Claims { iss: self.issuer.clone(), iat: now_s, exp, username: operator.name.to_string(), fingerprint };
+        let claims =
+            Claims { iss: self.issuer.clone(), iat: now_s, exp, username: operator.name.to_string(), fingerprint };
         (sign(&self.signing_key, &claims), exp)
     }
 
@@ -293,8 +306,8 @@ impl Authenticator {
         self.operator(&claims.username).filter(|_| is_valid)
     }
 
-    /// Creates a cookie for a browser in which this operator has signed in. It gives no access. Attempts from this browser are counted separately
-    /// from those of strangers.
+    /// Creates a cookie for a browser in which this operator has signed in. It gives no access. Attempts from this
+    /// browser are counted separately from those of strangers.
     pub fn issue_browser_cookie(&self, operator: &Operator) -> String {
         self.issue(operator, KNOWN_BROWSER_TTL, BROWSER_FINGERPRINT.to_owned()).0
     }
@@ -305,8 +318,8 @@ impl Authenticator {
         (claims.fingerprint == BROWSER_FINGERPRINT && claims.username == name).then(|| fnv1a64(cookie.as_bytes()))
     }
 
-    /// Returns a node-specific part for the names of cookies. Browsers share cookies between ports, so nodes with the same host name need different
-    /// names.
+    /// Returns a node-specific part for the names of cookies. Browsers share cookies between ports, so nodes with the
+    /// same host name need different names.
     pub fn cookie_name_suffix(&self) -> String {
         hex(&hmac::sign(&self.signing_key, b"cookies").as_ref()[..4])
     }
@@ -327,21 +340,27 @@ fn random_secret() -> io::Result<String> {
     Ok(hex(&bytes))
 }
 
-/// Returns the key in the data folder. Creates it if there is none. If two processes do this at the same time, one of them creates it.
+/// Returns the key in the data folder. Creates it if there is none. If two processes do this at the same time, one of
+/// them creates it.
 fn load_or_create_secret(folder: &Path) -> io::Result<String> {
     fs::create_dir_all(folder)?;
     let path = folder.join("jwt.secret");
     match OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path) {
         Ok(mut file) => {
-            let written = random_secret()
-                .and_then(|generated| file.write_all(generated.as_bytes()).and_then(|()| file.sync_all()).map(|()| generated));
+            let written = random_secret().and_then(|generated| {
+                file.write_all(generated.as_bytes()).and_then(|()| file.sync_all()).map(|()| generated)
+            });
             // Remove an incomplete key: otherwise it would stay for ever.
             written.inspect_err(|_| drop(fs::remove_file(&path)))
         }
         Err(err) if err.kind() == io::ErrorKind::AlreadyExists => {
             let mut text = String::new();
             fs::File::open(&path)?.read_to_string(&mut text)?;
-            if text.len() < 64 { Err(io::Error::other(format!("{} is damaged: remove it", path.display()))) } else { Ok(text) }
+            if text.len() < 64 {
+                Err(io::Error::other(format!("{} is damaged: remove it", path.display())))
+            } else {
+                Ok(text)
+            }
         }
         Err(err) => Err(err),
     }
@@ -368,12 +387,17 @@ mod tests {
         let admin = auth.sign_in(LOCALHOST, ADMIN, &initial_password).await.unwrap();
         assert_eq!(admin.rights, Rights::all());
         assert_eq!(auth.sign_in(LOCALHOST, "guest", "guest").await.unwrap().rights.to_string(), "*:r");
-        for (name, password) in [("ann", "no"), ("nobody", &initial_password), ("ann", &initial_password), (ADMIN, "")] {
+        for (name, password) in [("ann", "no"), ("nobody", &initial_password), ("ann", &initial_password), (ADMIN, "")]
+        {
             assert_eq!(auth.sign_in(LOCALHOST, name, password).await, Err(SignInError::InvalidCredentials), "{name}");
         }
 
         let session = auth.issue_session(&admin);
-        assert_eq!(Authenticator::open(&config, |_| String::new()).verify_session(&session).unwrap(), admin, "a restart ends no session");
+        assert_eq!(
+            Authenticator::open(&config, |_| String::new()).verify_session(&session).unwrap(),
+            admin,
+            "a restart ends no session"
+        );
         assert_eq!(auth.verify_session(&auth.issue_token(&admin).0), None, "a token of a program is no session");
         let token = auth.issue_token(&admin).0;
         assert!(auth.verify_token(&token).is_ok() && auth.verify_token(&session).is_err());
@@ -385,7 +409,8 @@ mod tests {
         let mut changed = config.clone();
         changed.auth.users = vec![Secret::new("ann:new:*")];
         assert!(
-            auth.verify_token(&token).is_ok() && Authenticator::open(&changed, |_| String::new()).verify_token(&token).is_err(),
+            auth.verify_token(&token).is_ok()
+                && Authenticator::open(&changed, |_| String::new()).verify_token(&token).is_err(),
             "it ends with the password"
         );
         assert!(Authenticator::open(&changed, |_| String::new()).verify_token(&external_token).is_ok());
@@ -399,13 +424,20 @@ mod tests {
             assert_eq!(auth.sign_in(LOCALHOST, "ann", "no").await, Err(SignInError::InvalidCredentials));
         }
         assert!(matches!(auth.sign_in(LOCALHOST, "ann", "pwd").await, Err(SignInError::RateLimited(_))));
-        assert_eq!(auth.audit_log.read(|entry| entry.contains_text("refused"), i64::MAX, 9).len(), 1, "strangers do not fill the ledger");
+        assert_eq!(
+            auth.audit_log.read(|entry| entry.contains_text("refused"), i64::MAX, 9).len(),
+            1,
+            "strangers do not fill the ledger"
+        );
         let other_ip = IpAddr::from([10, 0, 0, 1]);
         let ann = auth.sign_in(other_ip, "ann", "pwd").await.unwrap();
         let cookie = auth.issue_browser_cookie(&ann);
         assert!(auth.verify_session(&cookie).is_none() && auth.verify_token(&cookie).is_err(), "it gives no access");
         assert_eq!(auth.browser_id(&cookie, "guest"), None);
         let known_origin = Origin { address: LOCALHOST, browser: auth.browser_id(&cookie, "ann") };
-        assert!(auth.sign_in(known_origin, "ann", "pwd").await.is_ok(), "in the browser of an operator, behind the same proxy");
+        assert!(
+            auth.sign_in(known_origin, "ann", "pwd").await.is_ok(),
+            "in the browser of an operator, behind the same proxy"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Plugins for backends and operators (`docs/protocol/http.md` §13). The plugin host manages the plugins. The cluster stores which users are bound to
-//! them.
+//! Plugins for backends and operators (`docs/protocol/http.md` §13). The plugin host manages the plugins. The cluster
+//! stores which users are bound to them.
 
 pub mod bindings;
 pub mod proxy;
@@ -31,22 +31,30 @@ impl PluginHost {
         Self(LocalDaemon::new(Daemon::PluginHost, table))
     }
 
-    /// Makes one call. If the plugin host is being replaced, waits up to [`PLUGIN_HOST_CONNECT_TIMEOUT`] for the new one.
+    /// Makes one call. If the plugin host is being replaced, waits up to [`PLUGIN_HOST_CONNECT_TIMEOUT`] for the new
+    /// one.
     pub async fn call<T, F>(&self, call: impl FnOnce(HostClient<Channel>) -> F + Send) -> Result<T, Refusal>
     where
         F: Future<Output = Result<Response<T>, Refusal>> + Send,
     {
         let unavailable = || Refusal::unavailable("the plugin host does not run");
-        let channel =
-            timeout(PLUGIN_HOST_CONNECT_TIMEOUT, self.0.connect()).await.map_err(|_| unavailable())?.map_err(|_| unavailable())?;
-        let client = HostClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let channel = timeout(PLUGIN_HOST_CONNECT_TIMEOUT, self.0.connect())
+            .await
+            .map_err(|_| unavailable())?
+            .map_err(|_| unavailable())?;
+        let client = HostClient::new(channel)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let response = timeout(PLUGIN_CALL_DEADLINE, call(client)).await;
-        response.map_err(|_| Refusal::deadline_exceeded("the plugin host does not answer in time"))?.map(Response::into_inner)
+        response
+            .map_err(|_| Refusal::deadline_exceeded("the plugin host does not answer in time"))?
+            .map(Response::into_inner)
     }
 }
 
-/// Notifies the plugin host that the bindings of users to plugins have changed. When this returns, the next message uses the change. A plugin host
-/// that is not running reads the change when it starts. `no`: the plugin to which a user was just bound; empty after an unbind.
+/// Notifies the plugin host that the bindings of users to plugins have changed. When this returns, the next message
+/// uses the change. A plugin host that is not running reads the change when it starts. `no`: the plugin to which a user
+/// was just bound; empty after an unbind.
 pub async fn notify_bindings_changed(host: &PluginHost, no: &str) {
     if !host.0.is_running() {
         return;
@@ -60,7 +68,10 @@ pub async fn notify_bindings_changed(host: &PluginHost, no: &str) {
         && let Ok(found) = host.call(|mut host| async move { host.list(request).await }).await
         && found.plugins.is_empty()
     {
-        tracing::warn!(no, "a user was bound to a missing plugin: nothing answers until it is installed (`wkctl plugins`)");
+        tracing::warn!(
+            no,
+            "a user was bound to a missing plugin: nothing answers until it is installed (`wkctl plugins`)"
+        );
     }
 }
 
@@ -73,7 +84,8 @@ fn to_api_error(refusal: &Refusal) -> ApiError {
 /// `GET /plugins`. `only_ai`: only plugins that answer for users.
 pub async fn list(host: &PluginHost, node: NodeId, only_ai: bool) -> Result<Vec<PluginInfo>, ApiError> {
     let request = pb::ListRequest::default();
-    let reply = host.call(|mut host| async move { host.list(request).await }).await.map_err(|err| to_api_error(&err))?;
+    let reply =
+        host.call(|mut host| async move { host.list(request).await }).await.map_err(|err| to_api_error(&err))?;
     let now_ms = unix_ms();
     let plugins = reply.plugins.into_iter().map(|plugin| describe_plugin(plugin, node, now_ms));
     Ok(plugins.filter(|plugin| !only_ai || plugin.is_ai == 1).collect())
@@ -108,7 +120,11 @@ fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo 
         methods: plugin.methods,
         priority: plugin.priority,
         config_template: PluginTemplate {
-            fields: plugin.template.into_iter().map(|f| PluginField { name: f.name, kind: f.r#type, label: f.label }).collect(),
+            fields: plugin
+                .template
+                .into_iter()
+                .map(|f| PluginField { name: f.name, kind: f.r#type, label: f.label })
+                .collect(),
         },
         config: if plugin.config.is_empty() { None } else { Some(Json(plugin.config)) },
         created_at: format_time(plugin.created_at_ms),
@@ -128,7 +144,8 @@ fn describe_plugin(plugin: pb::Plugin, node: NodeId, now_ms: i64) -> PluginInfo 
 pub async fn configure(host: &PluginHost, plugin_no: &str, config: Json) -> Result<Configured, ApiError> {
     let config = if matches!(config.0.as_str(), "" | "null") { "{}".to_owned() } else { config.0 };
     let request = pb::ConfigureRequest { no: plugin_no.to_owned(), config };
-    let reply = host.call(|mut host| async move { host.configure(request).await }).await.map_err(|err| to_api_error(&err))?;
+    let reply =
+        host.call(|mut host| async move { host.configure(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(Configured { status: 200, pushed: reply.pushed })
 }
 
@@ -142,7 +159,8 @@ pub async fn uninstall(host: &PluginHost, plugin_no: String, purge: bool) -> Res
 /// `POST /plugin/install`.
 pub async fn install(host: &PluginHost, url: String) -> Result<InstalledPlugin, ApiError> {
     let request = pb::InstallRequest { url };
-    let reply = host.call(|mut host| async move { host.install(request).await }).await.map_err(|err| to_api_error(&err))?;
+    let reply =
+        host.call(|mut host| async move { host.install(request).await }).await.map_err(|err| to_api_error(&err))?;
     Ok(InstalledPlugin { status: 200, name: reply.name })
 }
 

@@ -28,7 +28,8 @@ const PAGE_SIZE: u32 = 200;
 const LOCK_STRIPES: usize = 64;
 static ROW_LOCKS: [Mutex<()>; LOCK_STRIPES] = [const { Mutex::const_new(()) }; LOCK_STRIPES];
 
-/// Locks the row of a user for a read-modify-write. Ban and mute share a row, so parallel changes would overwrite each other.
+/// Locks the row of a user for a read-modify-write. Ban and mute share a row, so parallel changes would overwrite each
+/// other.
 pub async fn lock_row(uid: &str) -> MutexGuard<'static, ()> {
     ROW_LOCKS[usize::from(Bucket::for_key(uid).index()) % LOCK_STRIPES].lock().await
 }
@@ -56,11 +57,19 @@ pub struct ActiveRestriction {
 ///
 /// # Errors
 /// [`ApiError`] for an invalid request, or when the change failed.
-pub async fn impose(node: &dyn Node, monitor: &dyn Monitor, kind: Kind, request: BarUser, operator: &str) -> Result<Status, ApiError> {
+pub async fn impose(
+    node: &dyn Node,
+    monitor: &dyn Monitor,
+    kind: Kind,
+    request: BarUser,
+    operator: &str,
+) -> Result<Status, ApiError> {
     check_uid(&request.uid)?;
-    let restriction =
-        new_restriction(request.seconds, &request.reason, operator, unix_ms()).map_err(|reason| ApiError::Refused(reason.into()))?;
-    set(node, monitor, kind, &request.uid, Some(restriction)).await.map_err(|err| internal_error("封禁或禁言失败！", &err))?;
+    let restriction = new_restriction(request.seconds, &request.reason, operator, unix_ms())
+        .map_err(|reason| ApiError::Refused(reason.into()))?;
+    set(node, monitor, kind, &request.uid, Some(restriction))
+        .await
+        .map_err(|err| internal_error("封禁或禁言失败！", &err))?;
     Ok(Status::OK)
 }
 
@@ -105,7 +114,13 @@ pub fn new_restriction(seconds: Option<u64>, reason: &str, operator: &str, now_m
 }
 
 /// Stores a ban or mute; `None` lifts it. A new ban also disconnects the user.
-pub async fn set(node: &dyn Node, monitor: &dyn Monitor, kind: Kind, uid: &str, restriction: Option<pb::Bar>) -> Result<(), NodeError> {
+pub async fn set(
+    node: &dyn Node,
+    monitor: &dyn Monitor,
+    kind: Kind,
+    uid: &str,
+    restriction: Option<pb::Bar>,
+) -> Result<(), NodeError> {
     let disconnects = kind == Kind::Ban && restriction.is_some();
     store(node, kind, user_target(uid), restriction).await?;
     if disconnects {
@@ -121,7 +136,12 @@ fn user_target(uid: &str) -> ChannelTarget<'_> {
 }
 
 /// Stores or lifts a ban or mute, also of a channel. Other settings in the row stay.
-pub async fn store(node: &dyn Node, kind: Kind, target: ChannelTarget<'_>, restriction: Option<pb::Bar>) -> Result<(), NodeError> {
+pub async fn store(
+    node: &dyn Node,
+    kind: Kind,
+    target: ChannelTarget<'_>,
+    restriction: Option<pb::Bar>,
+) -> Result<(), NodeError> {
     let _guard = lock_row(target.id()).await;
     let stored = target.read_info(node).await?;
     if stored.is_none() && restriction.is_none() {
@@ -151,7 +171,9 @@ pub async fn list_users(monitor: &dyn Monitor, cursor: i64) -> Result<BarredUser
         return Err(ApiError::bad_request("from is the number that the answer before had as next"));
     }
     let person_type = u32::from(ChannelType::PERSON.0);
-    let found = list(monitor, cursor, PAGE_SIZE, Some(person_type)).await.map_err(|err| internal_error("读取封禁名单失败！", &err))?;
+    let found = list(monitor, cursor, PAGE_SIZE, Some(person_type))
+        .await
+        .map_err(|err| internal_error("读取封禁名单失败！", &err))?;
     let to_dto = |entry: ActiveRestriction| BarredUser {
         uid: entry.id,
         kind: if entry.kind == Kind::Ban { "ban" } else { "mute" },
@@ -176,10 +198,22 @@ pub struct RestrictionPage {
 }
 
 /// Reads the bans and mutes of at most `limit` users and channels. `channel_type`: only channels of this type.
-pub async fn list(monitor: &dyn Monitor, cursor: i64, limit: u32, channel_type: Option<u32>) -> Result<RestrictionPage, NodeError> {
+pub async fn list(
+    monitor: &dyn Monitor,
+    cursor: i64,
+    limit: u32,
+    channel_type: Option<u32>,
+) -> Result<RestrictionPage, NodeError> {
     let page = Some(pb::AgePage { beside: cursor, newer: false });
-    let reply =
-        monitor.newest(pb::NewestRequest { table: pb::Table::Barred.into(), page, limit, sub: channel_type, ..Default::default() }).await?;
+    let reply = monitor
+        .newest(pb::NewestRequest {
+            table: pb::Table::Barred.into(),
+            page,
+            limit,
+            sub: channel_type,
+            ..Default::default()
+        })
+        .await?;
     let now_ms = unix_ms();
     let entries = reply.rows.into_iter().flat_map(|row| decode_row(row, now_ms)).collect();
     Ok(RestrictionPage { entries, total: reply.total, next: reply.more.then_some(reply.beside) })
@@ -208,10 +242,18 @@ mod tests {
 
     #[test]
     fn validates_duration_reason_and_uid() {
-        let with_duration =
-            |seconds| new_restriction(seconds, " spam ", "ann", 5_000).map(|restriction| (restriction.until_ms, restriction.reason));
-        assert_eq!((with_duration(None), with_duration(Some(60))), (Ok((0, "spam".into())), Ok((65_000, "spam".into()))));
-        assert!(with_duration(Some(0)).unwrap_err().contains("leave it out") && with_duration(Some(86_400_000_000)).is_err());
+        let with_duration = |seconds| {
+            new_restriction(seconds, " spam ", "ann", 5_000)
+                .map(|restriction| (restriction.until_ms, restriction.reason))
+        };
+        assert_eq!(
+            (with_duration(None), with_duration(Some(60))),
+            (Ok((0, "spam".into())), Ok((65_000, "spam".into())))
+        );
+        assert!(
+            with_duration(Some(0)).unwrap_err().contains("leave it out")
+                && with_duration(Some(86_400_000_000)).is_err()
+        );
         assert!(new_restriction(None, &"x".repeat(REASON_CHARS_MAX + 1), "", 0).is_err());
         for invalid in ["", " ", "a@b", &"u".repeat(ID_BYTES_MAX + 1)] {
             assert!(check_uid(invalid).is_err(), "{invalid}");
@@ -227,7 +269,10 @@ mod tests {
             value: info.encode_to_vec(),
         };
         let active_at = |channel_type, now_ms| {
-            decode_row(row(channel_type), now_ms).into_iter().map(|entry| (entry.kind, entry.restriction.since_ms)).collect::<Vec<_>>()
+            decode_row(row(channel_type), now_ms)
+                .into_iter()
+                .map(|entry| (entry.kind, entry.restriction.since_ms))
+                .collect::<Vec<_>>()
         };
         assert_eq!(active_at(1, 9), [(Kind::Ban, 3), (Kind::Mute, 0)]);
         assert_eq!((active_at(1, 10), active_at(2, 9)), (vec![(Kind::Ban, 3)], vec![(Kind::Ban, 3)]));

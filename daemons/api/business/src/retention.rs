@@ -20,10 +20,16 @@ const SET_FAILED: &str = "设置消息保留策略失败！";
 const READ_FAILED: &str = "读取消息保留策略失败！";
 
 /// Returns the log that a request names. Fails until the cluster allows deletion, which is 10 minutes after an upgrade.
-fn resolve_log(node: &dyn Node, (login_uid, channel_id): (&str, &str), channel_type: u8) -> Result<ChannelKey, ApiError> {
+fn resolve_log(
+    node: &dyn Node,
+    (login_uid, channel_id): (&str, &str),
+    channel_type: u8,
+) -> Result<ChannelKey, ApiError> {
     let log = resolve_log_strict(login_uid, channel_id, channel_type)?;
     if node.feature_level() < RETENTION {
-        return Err(ApiError::bad_request("升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md"));
+        return Err(ApiError::bad_request(
+            "升级后10分钟可用！ This comes 10 minutes after the upgrade, see docs/storage.md",
+        ));
     }
     Ok(log)
 }
@@ -54,7 +60,8 @@ pub async fn delete(node: &dyn Node, request: DeleteMessages) -> Result<DeletedM
     deletion_response(node.delete_messages(request).await)
 }
 
-/// Refuses a time in the future. It would match all messages, and the caller has probably used a smaller unit than seconds.
+/// Refuses a time in the future. It would match all messages, and the caller has probably used a smaller unit than
+/// seconds.
 fn reject_future_time(name: &str, time_s: i64, now_s: i64) -> Result<(), ApiError> {
     if time_s <= now_s.saturating_add_unsigned(CLOCK_SKEW_MAX.as_secs()) {
         return Ok(());
@@ -82,7 +89,11 @@ pub async fn clear(node: &dyn Node, request: ClearMessages) -> Result<DeletedMes
         (Some(seq), None | Some(0)) => Some(Before::Seq(seq)),
         (None | Some(0), Some(time_s)) if time_s > 0 => Some(Before::Second(time_s)),
         (None | Some(0), _) => return Err(ApiError::bad_request("before_time不能为负数！")),
-        _ => return Err(ApiError::bad_request("before_seq和before_time不能同时设置！ Give before_seq or before_time, not both")),
+        _ => {
+            return Err(ApiError::bad_request(
+                "before_seq和before_time不能同时设置！ Give before_seq or before_time, not both",
+            ));
+        }
     };
     deletion_response(node.clear_messages(pb::ClearRequest { channel: Some(channel_ref(&channel)), before }).await)
 }
@@ -92,11 +103,14 @@ const AGE_MIN_S: u64 = 3_600;
 /// Smallest limit for the size of a channel. Unit: bytes.
 const BYTES_MIN: u64 = 1_000_000;
 
-/// `POST /channel/retention`: sets the limits of one channel. If the request has no limits, the configured ones apply again.
+/// `POST /channel/retention`: sets the limits of one channel. If the request has no limits, the configured ones apply
+/// again.
 pub async fn set(node: &dyn Node, request: ChannelRetention) -> Result<Status, ApiError> {
     let channel = resolve_log(node, (&request.login_uid, &request.channel_id), request.channel_type)?;
     if let Some(age) = request.max_age.filter(|age| *age > unix_ms().unsigned_abs() / 1000) {
-        let text = format!("max_age: {age} s ago was before 1970. Seconds are expected, are these milliseconds? 0 is no limit");
+        let text = format!(
+            "max_age: {age} s ago was before 1970. Seconds are expected, are these milliseconds? 0 is no limit"
+        );
         return Err(ApiError::Refused(text.into()));
     }
     // COMPAT: a limit below the minimum is accepted, and raised to the minimum. 0 means no limit.
@@ -121,8 +135,14 @@ fn row_key(channel: &ChannelKey) -> pb::RowKey {
     pb::RowKey { table: pb::Table::Retention.into(), id: channel.routing_id().to_owned(), sub: channel.kind.0.into() }
 }
 
-/// `GET /channel/retention`: returns the limits of one channel. `ids`: `login_uid` and `channel_id`, as in the requests above.
-pub async fn get_limits(node: &dyn Node, monitor: &dyn Monitor, ids: (&str, &str), channel_type: u8) -> Result<ChannelLimits, ApiError> {
+/// `GET /channel/retention`: returns the limits of one channel. `ids`: `login_uid` and `channel_id`, as in the requests
+/// above.
+pub async fn get_limits(
+    node: &dyn Node,
+    monitor: &dyn Monitor,
+    ids: (&str, &str),
+    channel_type: u8,
+) -> Result<ChannelLimits, ApiError> {
     let channel = resolve_log(node, ids, channel_type)?;
     let query = pb::Query { of: Some(pb::query::Of::Row(row_key(&channel))) };
     let to_api_error = |err: NodeError| internal_error(READ_FAILED, &err);
@@ -131,8 +151,10 @@ pub async fn get_limits(node: &dyn Node, monitor: &dyn Monitor, ids: (&str, &str
         return Err(to_api_error(wk_rpc::CallError::from(error).into()));
     }
     let overrides = response.value.and_then(|row| pb::RetentionRow::decode(&*row).ok()).unwrap_or_default();
-    let effective = monitor.channel_extent(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
-    let to_dto = |row: pb::RetentionRow| Limits { max_age: row.max_age_s, max_count: row.max_count, max_bytes: row.max_bytes };
+    let effective =
+        monitor.channel_extent(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
+    let to_dto =
+        |row: pb::RetentionRow| Limits { max_age: row.max_age_s, max_count: row.max_count, max_bytes: row.max_bytes };
     let or_zero = |limit: Option<u64>| Some(limit.unwrap_or(0));
     let effective = pb::RetentionRow {
         max_age_s: or_zero(effective.max_age_s),

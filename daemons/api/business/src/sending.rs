@@ -5,7 +5,9 @@ use futures_util::{StreamExt as _, stream};
 use tokio::time::{Instant, timeout};
 use wk_link::item::{Body as _, ChannelSend, Receivers};
 use wk_link::record::Message;
-use wk_types::channel::{CMD_SUFFIX, ONLINE_CMD_CHANNEL, SYSTEM_DEVICE_ID, has_special_chars, internal_id, person_parts};
+use wk_types::channel::{
+    CMD_SUFFIX, ONLINE_CMD_CHANNEL, SYSTEM_DEVICE_ID, has_special_chars, internal_id, person_parts,
+};
 use wk_types::limits::{ID_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, ConnId, MessageId, Reason, SYSTEM_UID};
 
@@ -29,7 +31,8 @@ const SEND_TIMED_OUT: &str = "发送消息超时！";
 /// Text of a refused message in a batch, followed by the reason code.
 const REFUSED_PREFIX: &str = "消息被拒绝！reason ";
 /// In Chinese and English, because people read it while they migrate to this server.
-const IMPORTING: &str = "频道正在导入历史消息，暂时不能发送！ An import has closed this channel until it has the old messages; `wkctl import` shows how far it is, `wkctl import --stop` opens it";
+const IMPORTING: &str = "频道正在导入历史消息，暂时不能发送！ An import has closed this channel until it has the old \
+    messages; `wkctl import` shows how far it is, `wkctl import --stop` opens it";
 pub(crate) const BUSY: &str = "系统繁忙，请稍后重试！";
 
 /// Bit of the setting byte: stream message.
@@ -97,26 +100,40 @@ enum DeliveryPlan {
     },
 }
 
-/// `POST /message/send`. Returns when the message is stored, or refused by the rules. COMPAT: both responses have status 200.
+/// `POST /message/send`. Returns when the message is stored, or refused by the rules. COMPAT: both responses have
+/// status 200.
 ///
 /// # Errors
-/// [`ApiError`] for an illegal request, when the message was not stored, or after a timeout. After a timeout it may still be stored.
+/// [`ApiError`] for an illegal request, when the message was not stored, or after a timeout. After a timeout it may
+/// still be stored.
 pub async fn send(node: &dyn Node, request: MessageSend) -> Result<SendResponse, ApiError> {
     send_idempotent(node, request, new_client_msg_no()).await
 }
 
-/// Like [`send`]. `default_msg_no` is used as the client number if the request has none. A retry uses the same number, so that the message is stored once.
+/// Like [`send`]. `default_msg_no` is used as the client number if the request has none. A retry uses the same number,
+/// so that the message is stored once.
 ///
 /// # Errors
 /// Same as [`send`].
-pub async fn send_idempotent(node: &dyn Node, request: MessageSend, default_msg_no: String) -> Result<SendResponse, ApiError> {
+pub async fn send_idempotent(
+    node: &dyn Node,
+    request: MessageSend,
+    default_msg_no: String,
+) -> Result<SendResponse, ApiError> {
     match plan_delivery(request, default_msg_no)? {
         DeliveryPlan::Channel(message) => {
             let (message_id, reason) = dispatch(node, &message, &[]).await.map_err(|err| send_error(&err))?;
             if message.setting & SETTING_STREAM != 0 && reason.is_none() {
-                let needs_idle_timeout = message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content(&message.payload);
-                let register =
-                    register_stream(node, &message.channel, &message.from_uid, &message.client_msg_no, message_id, needs_idle_timeout);
+                let needs_idle_timeout =
+                    message.flags & (NO_PERSIST | SYNC_ONCE) == 0 && idle::has_content(&message.payload);
+                let register = register_stream(
+                    node,
+                    &message.channel,
+                    &message.from_uid,
+                    &message.client_msg_no,
+                    message_id,
+                    needs_idle_timeout,
+                );
                 register.await.map_err(|err| send_error(&err))?;
             }
             Ok(channel_response(message.client_msg_no, message_id, reason))
@@ -145,11 +162,16 @@ fn channel_response(client_msg_no: String, message_id: i64, reason: Option<u8>) 
 
 /// COMPAT: the response about a command to users has no `data`, except when the command was refused.
 fn subscribers_response(client_msg_no: String, (message_id, reason): (MessageId, Option<u8>)) -> SendResponse {
-    if reason.is_some() { channel_response(client_msg_no, message_id, reason) } else { SendResponse::Subscribers(Status::OK) }
+    if reason.is_some() {
+        channel_response(client_msg_no, message_id, reason)
+    } else {
+        SendResponse::Subscribers(Status::OK)
+    }
 }
 
-/// `POST /message/sendbatch`: sends one person message to each user. An invalid uid or a refused message fails only for that user. Users whose
-/// message was not started within [`SENDBATCH_TIME_LIMIT`] fail too. `base_msg_no`: base of the client numbers of the messages. A retry uses the same one.
+/// `POST /message/sendbatch`: sends one person message to each user. An invalid uid or a refused message fails only for
+/// that user. Users whose message was not started within [`SENDBATCH_TIME_LIMIT`] fail too. `base_msg_no`: base of the
+/// client numbers of the messages. A retry uses the same one.
 ///
 /// # Errors
 /// [`ApiError`] for an illegal request.
@@ -199,7 +221,8 @@ pub async fn send_batch(node: &dyn Node, request: MessageSendBatch, base_msg_no:
     Ok(response)
 }
 
-/// Validates a request, in the same order as the original server, and builds internal ids. `default_msg_no`: client number, if the request has none.
+/// Validates a request, in the same order as the original server, and builds internal ids. `default_msg_no`: client
+/// number, if the request has none.
 fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<DeliveryPlan, ApiError> {
     let refuse = |text| Err(ApiError::bad_request(text));
     if request.payload.0.is_empty() {
@@ -215,7 +238,10 @@ fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<Deliver
         return refuse(PAYLOAD_TOO_LARGE);
     }
     let from_uid = if request.from_uid.trim().is_empty() { SYSTEM_UID.to_owned() } else { request.from_uid };
-    if from_uid.len() > ID_BYTES_MAX || request.client_msg_no.len() > ID_BYTES_MAX || request.channel_id.len() > ID_BYTES_MAX {
+    if from_uid.len() > ID_BYTES_MAX
+        || request.client_msg_no.len() > ID_BYTES_MAX
+        || request.channel_id.len() > ID_BYTES_MAX
+    {
         return refuse(ID_ILLEGAL);
     }
     // The caller's number is used only for a message to a channel. Commands to users get a new number.
@@ -232,8 +258,12 @@ fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<Deliver
         payload: request.payload.0,
     };
     if has_channel {
-        let (channel, external_id) =
-            resolve_channel(&request.channel_id, ChannelType(request.channel_type), &message.from_uid, request.header.sync_once == 1)?;
+        let (channel, external_id) = resolve_channel(
+            &request.channel_id,
+            ChannelType(request.channel_type),
+            &message.from_uid,
+            request.header.sync_once == 1,
+        )?;
         message.channel = channel;
         message.external_id = external_id;
         // COMPAT: only this channel can use a tag. All others use their members.
@@ -255,10 +285,14 @@ fn plan_delivery(request: MessageSend, default_msg_no: String) -> Result<Deliver
 /// Removes repeated uids and keeps the order. Empty and overlong uids are removed too, because no such user can log in.
 fn normalize_receivers(subscribers: Vec<String>) -> Vec<String> {
     let mut seen = std::collections::HashSet::new();
-    subscribers.into_iter().filter(|uid| !uid.is_empty() && uid.len() <= ID_BYTES_MAX && seen.insert(uid.clone())).collect()
+    subscribers
+        .into_iter()
+        .filter(|uid| !uid.is_empty() && uid.len() <= ID_BYTES_MAX && seen.insert(uid.clone()))
+        .collect()
 }
 
-/// Splits receivers into parts of limited size, in order. Each part is sent in an item of its own. Without receivers there is no part.
+/// Splits receivers into parts of limited size, in order. Each part is sent in an item of its own. Without receivers
+/// there is no part.
 fn split_receivers(receivers: &[String]) -> Vec<&[String]> {
     let mut chunks = Vec::new();
     let mut rest = receivers;
@@ -279,9 +313,15 @@ fn split_receivers(receivers: &[String]) -> Vec<&[String]> {
 }
 
 /// Returns the internal channel of a message, and the id as the sender named it if that cannot be derived.
-fn resolve_channel(external_id: &str, kind: ChannelType, from_uid: &str, sync_once: bool) -> Result<(ChannelKey, String), ApiError> {
+fn resolve_channel(
+    external_id: &str,
+    kind: ChannelType,
+    from_uid: &str,
+    sync_once: bool,
+) -> Result<(ChannelKey, String), ApiError> {
     // An agent answers with the internal id of the channel, which contains an `@` (`docs/protocol/semantics.md` §1).
-    let is_internal_agent_id = kind == ChannelType::AGENT && person_parts(external_id).is_some_and(|(a, b)| a == from_uid || b == from_uid);
+    let is_internal_agent_id =
+        kind == ChannelType::AGENT && person_parts(external_id).is_some_and(|(a, b)| a == from_uid || b == from_uid);
     if has_special_chars(external_id) && !is_internal_agent_id {
         return Err(ApiError::bad_request(ID_ILLEGAL));
     }
@@ -309,14 +349,20 @@ pub fn new_client_msg_no() -> String {
     format!("{}0", hex(&bytes))
 }
 
-/// Client number of the message at index `index` of a batch. It contains the index, because a batch may list a user twice.
+/// Client number of the message at index `index` of a batch. It contains the index, because a batch may list a user
+/// twice.
 fn batch_client_msg_no(base_msg_no: &str, index: usize) -> String {
     format!("{base_msg_no:.24}{index:08x}0")
 }
 
-/// Gives the message an id and sends it to the channel's owner. `receivers`: empty for the channel's members. Returns the stored id, and the
-/// reason if the message was refused. For a repetition with the same number and payload, the stored id is that of the first message.
-async fn dispatch(node: &dyn Node, outgoing: &OutgoingMessage, receivers: &[String]) -> Result<(MessageId, Option<u8>), NodeError> {
+/// Gives the message an id and sends it to the channel's owner. `receivers`: empty for the channel's members. Returns
+/// the stored id, and the reason if the message was refused. For a repetition with the same number and payload, the
+/// stored id is that of the first message.
+async fn dispatch(
+    node: &dyn Node,
+    outgoing: &OutgoingMessage,
+    receivers: &[String],
+) -> Result<(MessageId, Option<u8>), NodeError> {
     let message_id = node.next_message_id().await?;
     match node.send(outgoing.channel.bucket(), message_id, encode(outgoing, message_id, receivers)).await {
         Ok(ack) => Ok((ack.stored_id, (!ack.reason.is_success()).then_some(ack.reason.0))),
@@ -328,20 +374,28 @@ async fn dispatch(node: &dyn Node, outgoing: &OutgoingMessage, receivers: &[Stri
     }
 }
 
-/// Sends a message that is not stored to these users, in parts of limited size. Returns a refusal if a part was refused.
-async fn dispatch_chunked(node: &dyn Node, outgoing: &OutgoingMessage, receivers: &[String]) -> Result<(MessageId, Option<u8>), ApiError> {
+/// Sends a message that is not stored to these users, in parts of limited size. Returns a refusal if a part was
+/// refused.
+async fn dispatch_chunked(
+    node: &dyn Node,
+    outgoing: &OutgoingMessage,
+    receivers: &[String],
+) -> Result<(MessageId, Option<u8>), ApiError> {
     let sent = try_join_all(split_receivers(receivers).into_iter().map(|chunk| dispatch(node, outgoing, chunk))).await;
     let sent = sent.map_err(|err| send_error(&err))?;
     let refusal = sent.iter().find(|(_, reason)| reason.is_some());
     Ok(refusal.or(sent.first()).copied().unwrap_or_default())
 }
 
-/// Whether an import has closed a channel for writing. The timeout is short, because messages also fail when the cluster is unavailable.
+/// Whether an import has closed a channel for writing. The timeout is short, because messages also fail when the
+/// cluster is unavailable.
 async fn is_importing(node: &dyn Node, channel: &ChannelKey) -> bool {
     use wk_proto::cluster::v1 as pb;
     let query = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
     let responses = timeout(DIAGNOSTIC_TIMEOUT, node.lookup(vec![query])).await;
-    responses.is_ok_and(|responses| responses.is_ok_and(|responses| responses.first().is_some_and(|response| response.claimed)))
+    responses.is_ok_and(|responses| {
+        responses.is_ok_and(|responses| responses.first().is_some_and(|response| response.claimed))
+    })
 }
 
 /// Encodes the item for the channel's owner.
@@ -453,7 +507,9 @@ mod tests {
 
     #[test]
     fn stored_command_to_users_uses_a_temp_channel() {
-        let Ok(DeliveryPlan::Subscribers { temp_channel_id, message, .. }) = plan_delivery(command_request(0), new_client_msg_no()) else {
+        let Ok(DeliveryPlan::Subscribers { temp_channel_id, message, .. }) =
+            plan_delivery(command_request(0), new_client_msg_no())
+        else {
             unreachable!("it has subscribers")
         };
         assert_eq!(temp_channel_id, "17922244540036557902");
@@ -464,7 +520,12 @@ mod tests {
 
     fn command_request(no_persist: i64) -> MessageSend {
         let header = SendHeader { sync_once: 1, no_persist, ..SendHeader::default() };
-        MessageSend { header, client_msg_no: "mine".into(), subscribers: vec!["u1".into(), "u2".into()], ..request("", 0) }
+        MessageSend {
+            header,
+            client_msg_no: "mine".into(),
+            subscribers: vec!["u1".into(), "u2".into()],
+            ..request("", 0)
+        }
     }
 
     #[test]
@@ -474,7 +535,10 @@ mod tests {
         let Ok(DeliveryPlan::Online { receivers, message }) = plan_delivery(request, new_client_msg_no()) else {
             unreachable!("it is for online users")
         };
-        assert_eq!((&*message.channel.id, message.channel.kind, message.flags), ("systemcmdonline", ChannelType::TEMP, 1 | 4));
+        assert_eq!(
+            (&*message.channel.id, message.channel.kind, message.flags),
+            ("systemcmdonline", ChannelType::TEMP, 1 | 4)
+        );
         assert_eq!(receivers, ["u1", "u2"]);
         assert_ne!(message.client_msg_no, "mine");
     }

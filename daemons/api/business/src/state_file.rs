@@ -15,7 +15,9 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return None,
         Err(err) => Err(err),
     };
-    result.inspect_err(|err| tracing::warn!(%err, path = %path.display(), "a file of an earlier process cannot be read")).ok()
+    result
+        .inspect_err(|err| tracing::warn!(%err, path = %path.display(), "a file of an earlier process cannot be read"))
+        .ok()
 }
 
 /// Replaces the file.

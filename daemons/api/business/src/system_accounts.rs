@@ -28,16 +28,20 @@ async fn update_list(
     reload_error: &'static str,
 ) -> Result<Status, ApiError> {
     let uids = normalize_uids(request.uids);
-    LIST_KEY.change_members(node, Vec::new(), List::SystemUids, add, &uids).await.map_err(|err| internal_error(store_error, &err))?;
-    // Reload also when the request names no users: a repeated call then reaches workers that an earlier call has missed.
+    LIST_KEY
+        .change_members(node, Vec::new(), List::SystemUids, add, &uids)
+        .await
+        .map_err(|err| internal_error(store_error, &err))?;
+    // Reload also when the request names no users: a repeated call then reaches workers that an earlier call has
+    // missed.
     node.reload_system_uids().await.map_err(|err| internal_error(reload_error, &err))?;
     Ok(Status::OK)
 }
 
 /// `POST /user/systemuids_{add_to,remove_from}_cache`: every channel worker reads the stored list again.
 ///
-/// COMPAT: nodes of the original server use this route to notify each other of changes. This server uses only the stored list. The users in the
-/// request are ignored, because the caller has stored them before.
+/// COMPAT: nodes of the original server use this route to notify each other of changes. This server uses only the
+/// stored list. The users in the request are ignored, because the caller has stored them before.
 pub async fn reload(node: &dyn Node, _: SystemUids) -> Result<Status, ApiError> {
     node.reload_system_uids().await.map_err(|err| internal_error("添加系统账号到缓存失败！", &err))?;
     Ok(Status::OK)

@@ -47,7 +47,12 @@ pub fn resolve_channel(tag_key: &str, channel_id: &str, channel_type: u8) -> Opt
 pub async fn get(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey>) -> Result<TagInfo, ApiError> {
     let channel = channel.ok_or(ApiError::bad_request(NOT_FOUND))?;
     let request = pb::TagsRequest { channel: Some(channel_ref(&channel)), limit: 1 };
-    let tag = monitor.tags(request).await.map_err(|err| internal_error(INTERNAL, &err))?.pop().ok_or(ApiError::bad_request(NOT_FOUND))?;
+    let tag = monitor
+        .tags(request)
+        .await
+        .map_err(|err| internal_error(INTERNAL, &err))?
+        .pop()
+        .ok_or(ApiError::bad_request(NOT_FOUND))?;
     Ok(TagInfo {
         key: encode_key(&channel),
         channel_id: channel.id.to_string(),
@@ -61,7 +66,11 @@ pub async fn get(monitor: &dyn Monitor, node: NodeId, channel: Option<ChannelKey
 }
 
 /// `GET /tags`: tags of one channel or of all, newest first.
-pub async fn list(monitor: &dyn Monitor, config: &Config, channel: Option<ChannelKey>) -> Result<Vec<TagLine>, ApiError> {
+pub async fn list(
+    monitor: &dyn Monitor,
+    config: &Config,
+    channel: Option<ChannelKey>,
+) -> Result<Vec<TagLine>, ApiError> {
     let request = pb::TagsRequest { channel: channel.as_ref().map(channel_ref), limit: TAGS_MAX };
     let mut tags = monitor.tags(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
     tags.sort_by_key(|tag| Reverse(tag.made_at_ms));
@@ -103,7 +112,8 @@ pub async fn read_receivers(node: &dyn Node, channel: &ChannelKey) -> Result<Vec
     match recipients(channel.kind, &channel.id) {
         Recipients::Fixed(uids) => Ok(uids.into_iter().map(str::to_owned).collect()),
         Recipients::Members(embedded_uid) => {
-            let members = read_list(node, cluster::List::Subscribers, base_id(&channel.id), channel.kind.0, INTERNAL).await?;
+            let members =
+                read_list(node, cluster::List::Subscribers, base_id(&channel.id), channel.kind.0, INTERNAL).await?;
             let mut uids: Vec<String> = members.into_iter().map(|member| member.uid).collect();
             if let Some(uid) = embedded_uid.filter(|uid| !uids.iter().any(|member| member == uid)) {
                 uids.push(uid.to_owned());

@@ -30,7 +30,8 @@ pub fn format_minute(ms_since_1970: i64) -> String {
 
 /// Parses a time from a form field, in UTC: `2026-11-23T08:39`. Unit: ms since 1970.
 pub fn parse_form_time(text: &str) -> Option<i64> {
-    let mut numbers = text.split(['-', 'T', ':']).map(|part| part.parse::<i64>().ok().filter(|number| (0..10_000).contains(number)));
+    let mut numbers =
+        text.split(['-', 'T', ':']).map(|part| part.parse::<i64>().ok().filter(|number| (0..10_000).contains(number)));
     let year = numbers.next()??;
     let month = numbers.next()??;
     let day = numbers.next()??;
@@ -38,13 +39,15 @@ pub fn parse_form_time(text: &str) -> Option<i64> {
     // The inverse of `civil_from_days`.
     let (year, month_from_march) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
     let (era, year_of_era) = (year.div_euclid(400), year.rem_euclid(400));
-    let day_of_era = year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + (153 * month_from_march + 2) / 5 + day - 1;
+    let day_of_era =
+        year_of_era * 365 + year_of_era / 4 - year_of_era / 100 + (153 * month_from_march + 2) / 5 + day - 1;
     let ms = ((era * 146_097 + day_of_era - 719_468) * 1440 + hour * 60 + minute) * 60_000;
     // Refuse dates that do not exist, such as the 30th of February.
     rfc3339(ms).strip_suffix(":00Z").filter(|formatted| text.starts_with(formatted)).map(|_| ms)
 }
 
-/// Year, month, day of a day counted from 1970-01-01 in the Gregorian calendar (eras of 400 years that begin on the first of March).
+/// Year, month, day of a day counted from 1970-01-01 in the Gregorian calendar (eras of 400 years that begin on the
+/// first of March).
 fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
@@ -76,7 +79,11 @@ pub fn has_invalid_utf8(raw: &str, decoded: &[&String]) -> bool {
 
 /// `bytes` as lower-case hexadecimal.
 pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().flat_map(|b| [b >> 4, b & 15]).map(|digit| char::from_digit(u32::from(digit), 16).unwrap_or('0')).collect()
+    bytes
+        .iter()
+        .flat_map(|b| [b >> 4, b & 15])
+        .map(|digit| char::from_digit(u32::from(digit), 16).unwrap_or('0'))
+        .collect()
 }
 
 /// Compares in a time that depends only on the length of `provided`.
@@ -118,7 +125,9 @@ mod tests {
 
     #[test]
     fn duration_starts_with_its_largest_unit() {
-        for (seconds, text) in [(0, "0s"), (61, "1m1s"), (3_600, "1h0m0s"), (93_784, "1d2h3m4s"), (31_536_000, "1y0d0h0m0s")] {
+        for (seconds, text) in
+            [(0, "0s"), (61, "1m1s"), (3_600, "1h0m0s"), (93_784, "1d2h3m4s"), (31_536_000, "1y0d0h0m0s")]
+        {
             assert_eq!(format_duration(seconds), text);
         }
     }
@@ -132,8 +141,16 @@ mod tests {
         ] {
             assert_eq!(parse_form_time(text).map(rfc3339).as_deref(), Some(formatted));
         }
-        for invalid in ["", "2026-02-30T00:00", "2026-13-01T00:00", "2026-00-10T00:00", "2026-11-23", "x", "-1-1-1T0:0", "2026-11-23T24:00"]
-        {
+        for invalid in [
+            "",
+            "2026-02-30T00:00",
+            "2026-13-01T00:00",
+            "2026-00-10T00:00",
+            "2026-11-23",
+            "x",
+            "-1-1-1T0:0",
+            "2026-11-23T24:00",
+        ] {
             assert_eq!(parse_form_time(invalid), None, "{invalid}");
         }
     }

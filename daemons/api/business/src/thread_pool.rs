@@ -1,5 +1,5 @@
-//! Threads for work that may take long: requests for pages, lists and large responses, imports, alerts. Short requests stay on the thread of the
-//! sockets and links.
+//! Threads for work that may take long: requests for pages, lists and large responses, imports, alerts. Short requests
+//! stay on the thread of the sockets and links.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -19,11 +19,13 @@ use crate::limits::REQUEST_THREADS_MAX;
 const CLIENT_NICE_INCREMENT: i32 = 10;
 
 thread_local! {
-    /// Set while this thread runs work of [`ThreadPool::run_inline_first`]: whether the work wants to continue on another thread.
+    /// Set while this thread runs work of [`ThreadPool::run_inline_first`]: whether the work wants to continue on
+    /// another thread.
     static WANTS_OFFLOAD: Cell<Option<bool>> = const { Cell::new(None) };
 }
 
-/// Moves work that was started with [`ThreadPool::run_inline_first`] to a thread of the pool. Call it before a long computation.
+/// Moves work that was started with [`ThreadPool::run_inline_first`] to a thread of the pool. Call it before a long
+/// computation.
 pub async fn move_to_pool() {
     if WANTS_OFFLOAD.get().is_some() {
         WANTS_OFFLOAD.set(Some(true));
@@ -58,7 +60,8 @@ impl Drop for PoolRuntime {
 }
 
 impl ThreadPool {
-    /// Creates one thread for each processor, up to [`REQUEST_THREADS_MAX`]. With a single processor there are none, because they would gain nothing.
+    /// Creates one thread for each processor, up to [`REQUEST_THREADS_MAX`]. With a single processor there are none,
+    /// because they would gain nothing.
     ///
     /// # Errors
     /// The runtime cannot be built.
@@ -69,8 +72,8 @@ impl ThreadPool {
         }
     }
 
-    /// Creates threads for requests of clients. They have a low priority, so that messages and backends are served first even when all clients
-    /// reconnect at once.
+    /// Creates threads for requests of clients. They have a low priority, so that messages and backends are served
+    /// first even when all clients reconnect at once.
     ///
     /// # Errors
     /// See [`ThreadPool::for_requests`].
@@ -93,9 +96,21 @@ impl ThreadPool {
         Self::build(count, "wk-request", false, || {})
     }
 
-    #[expect(clippy::disallowed_methods, reason = "the threads share one queue, so that no request waits for a slow one")]
-    fn build(count: usize, name: &str, is_low_priority: bool, on_thread_start: impl Fn() + Send + Sync + 'static) -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread().worker_threads(count).thread_name(name).on_thread_start(on_thread_start).build()?;
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the threads share one queue, so that no request waits for a slow one"
+    )]
+    fn build(
+        count: usize,
+        name: &str,
+        is_low_priority: bool,
+        on_thread_start: impl Fn() + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(count)
+            .thread_name(name)
+            .on_thread_start(on_thread_start)
+            .build()?;
         Ok(Self { inner: Some(Arc::new(PoolRuntime { runtime: Some(runtime), is_low_priority })) })
     }
 
@@ -116,8 +131,8 @@ impl ThreadPool {
         }
     }
 
-    /// Runs the work on the caller's thread until it calls [`move_to_pool`], and the rest on one of the threads. Moving short work to another thread would cost
-    /// more than the work.
+    /// Runs the work on the caller's thread until it calls [`move_to_pool`], and the rest on one of the threads. Moving
+    /// short work to another thread would cost more than the work.
     ///
     /// # Errors
     /// The threads have ended.
@@ -164,10 +179,16 @@ mod tests {
         let start = Instant::now();
         let work = async {
             sleep(Duration::from_secs(3600)).await;
-            tokio::spawn(async { std::thread::current().id() }).await.map(|spawned_thread| (std::thread::current().id(), spawned_thread))
+            tokio::spawn(async { std::thread::current().id() })
+                .await
+                .map(|spawned_thread| (std::thread::current().id(), spawned_thread))
         };
         let (worker_thread, spawned_thread) = pool.run(work).await.unwrap().unwrap();
-        assert!(worker_thread != caller_thread && spawned_thread == caller_thread && start.elapsed() >= Duration::from_secs(3600));
+        assert!(
+            worker_thread != caller_thread
+                && spawned_thread == caller_thread
+                && start.elapsed() >= Duration::from_secs(3600)
+        );
         assert_eq!(ThreadPool::default().run(async { std::thread::current().id() }).await.unwrap(), caller_thread);
     }
 
@@ -183,7 +204,9 @@ mod tests {
         };
         assert_eq!(pool.run_inline_first(task(false)).await.unwrap(), caller_thread);
         let tasks = async move { futures_util::future::join_all([task(true), task(true)]).await };
-        assert!(pool.run_inline_first(tasks).await.unwrap().iter().all(|worker_thread| *worker_thread != caller_thread));
+        assert!(
+            pool.run_inline_first(tasks).await.unwrap().iter().all(|worker_thread| *worker_thread != caller_thread)
+        );
         assert_eq!(ThreadPool::default().run_inline_first(task(true)).await.unwrap(), caller_thread);
         assert_eq!(task(true).await, caller_thread);
     }

@@ -49,22 +49,30 @@ fn validate_token_request(request: &UpdateToken) -> Result<(), ApiError> {
 /// `POST /user/device_quit`. `signs_tokens`: backends sign tokens, which only this request can revoke.
 ///
 /// # Errors
-/// With `signs_tokens`, [`ApiError::Unavailable`] if the sign-out may not be stored. COMPAT: otherwise failures are only logged, as in the original.
+/// With `signs_tokens`, [`ApiError::Unavailable`] if the sign-out may not be stored. COMPAT: otherwise failures are
+/// only logged, as in the original.
 pub async fn sign_out(node: &dyn Node, request: DeviceQuit, signs_tokens: bool) -> Result<Status, ApiError> {
     // COMPAT: the original truncates the flag to a byte.
     let device_flag = if request.device_flag == -1 { -1 } else { i32::from(request.device_flag.to_le_bytes()[0]) };
     let revokes = signs_tokens && check_uid(&request.uid).is_ok();
-    match node.sign_out(pb::QuitRequest { uid: request.uid, device_flag }).await.map_err(|err| internal_error(INTERNAL, &err)) {
+    match node
+        .sign_out(pb::QuitRequest { uid: request.uid, device_flag })
+        .await
+        .map_err(|err| internal_error(INTERNAL, &err))
+    {
         Ok(()) if revokes => sleep_to_next_second().await,
         Err(_) if revokes => {
-            return Err(ApiError::Unavailable("the sign-out may not be stored, so signed tokens may still be valid: send it again"));
+            return Err(ApiError::Unavailable(
+                "the sign-out may not be stored, so signed tokens may still be valid: send it again",
+            ));
         }
         _ => {}
     }
     Ok(Status::OK)
 }
 
-/// Waits until the next second begins. Most libraries write `iat` in whole seconds, so a token from the second of a sign-out counts as revoked.
+/// Waits until the next second begins. Most libraries write `iat` in whole seconds, so a token from the second of a
+/// sign-out counts as revoked.
 pub(crate) async fn sleep_to_next_second() {
     sleep(Duration::from_millis(1_001 - unix_ms().unsigned_abs() % 1_000)).await;
 }
@@ -74,7 +82,8 @@ pub(crate) async fn sleep_to_next_second() {
 /// # Errors
 /// [`ApiError`] when a user worker cannot be reached, or does not yet know all connections of its users.
 pub async fn online_status(node: &dyn Node, uids: Vec<String>) -> Result<Vec<OnlineStatus>, ApiError> {
-    let order: std::collections::HashMap<String, usize> = uids.iter().cloned().rev().zip((0..uids.len()).rev()).collect();
+    let order: std::collections::HashMap<String, usize> =
+        uids.iter().cloned().rev().zip((0..uids.len()).rev()).collect();
     let mut conns = node.online_conns(uids).await.map_err(|err| internal_error("获取在线状态失败！", &err))?;
     conns.sort_by_key(|conn| order.get(&conn.uid).copied());
     Ok(conns.into_iter().map(|conn| OnlineStatus { uid: conn.uid, device_flag: conn.device_flag, online: 1 }).collect())

@@ -1,4 +1,5 @@
-//! Builds the response of `/varz`: a summary of the node, from the metrics of its processes (`docs/protocol/http.md` §9).
+//! Builds the response of `/varz`: a summary of the node, from the metrics of its processes
+//! (`docs/protocol/http.md` §9).
 
 use crate::config::Config;
 use crate::dto::Variables;
@@ -90,7 +91,10 @@ pub fn build(config: &Config, pages: &[ProcessMetrics], now_ms: i64) -> Variable
             "app_recv_packet_bytes_total",
             "app_pong_bytes_total",
         ]),
-        slow_clients: slow_reasons.iter().map(|reason| sums.sum(&format!("wk_gateway_conns_closed_total{{reason=\"{reason}\"}}"))).sum(),
+        slow_clients: slow_reasons
+            .iter()
+            .map(|reason| sums.sum(&format!("wk_gateway_conns_closed_total{{reason=\"{reason}\"}}")))
+            .sum(),
         retry_queue: sums.sum("wk_worker_push_unacked_frames"),
         tcp_addr,
         ws_addr,
@@ -111,11 +115,13 @@ mod tests {
     #[test]
     fn sums_metrics_of_all_processes() {
         let gateway = "# TYPE app_conn_count_total gauge\napp_conn_count_total 2\napp_conn_count_totals 50\n\
-                       wk_gateway_conns_closed_total{reason=\"peer\"} 9\nwk_gateway_conns_closed_total{reason=\"output_full\"} 1\n\
+                       wk_gateway_conns_closed_total{reason=\"peer\"} 9\n\
+                       wk_gateway_conns_closed_total{reason=\"output_full\"} 1\n\
                        process_start_time_seconds 100.5\nprocess_cpu_seconds_total 3\n";
         let other = "app_conn_count_total 3\napp_ping_count_total 4\napp_send_packet_count_total 5\n\
                      process_start_time_seconds 150\nprocess_cpu_seconds_total 7\n";
-        let pages = [("gateway@0".parse().unwrap(), gateway.to_owned()), ("gateway@1".parse().unwrap(), other.to_owned())];
+        let pages =
+            [("gateway@0".parse().unwrap(), gateway.to_owned()), ("gateway@1".parse().unwrap(), other.to_owned())];
         let found = build(&Config::default(), &pages, 200_500);
         assert_eq!((found.connections, found.slow_clients, found.in_msgs), (5, 1, 9));
         assert_eq!((found.uptime.as_str(), found.cpu), ("1m40s", 10.0));

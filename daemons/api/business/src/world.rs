@@ -1,5 +1,5 @@
-//! In-memory cluster for tests of histories, conversations, commands and lists: logs, positions of users, sync records, rows, members. It follows the rules
-//! of the cluster's proto.
+//! In-memory cluster for tests of histories, conversations, commands and lists: logs, positions of users, sync records,
+//! rows, members. It follows the rules of the cluster's proto.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -71,12 +71,18 @@ impl FakeCluster {
         let mut state = self.state.lock();
         state.clock_ms += 1000;
         let time_ms = state.clock_ms;
-        state.logs.entry(channel_key(channel)).or_default().push(LogEntry { from_uid: from_uid.to_owned(), time_ms, is_deleted: false });
+        state.logs.entry(channel_key(channel)).or_default().push(LogEntry {
+            from_uid: from_uid.to_owned(),
+            time_ms,
+            is_deleted: false,
+        });
     }
 
     /// Deletes one message.
     pub fn remove_message(&self, channel: &ChannelKey, seq: u32) {
-        if let Some(message) = self.state.lock().logs.get_mut(&channel_key(channel)).and_then(|log| log.get_mut(seq as usize - 1)) {
+        if let Some(message) =
+            self.state.lock().logs.get_mut(&channel_key(channel)).and_then(|log| log.get_mut(seq as usize - 1))
+        {
             message.is_deleted = true;
         }
     }
@@ -126,7 +132,8 @@ impl State {
     fn head(&self, query: &pb::HeadOf) -> pb::Head {
         let Some(log) = self.logs.get(&ref_key(query.channel.clone())) else { return pb::Head::default() };
         let with_seqs = || (1_u32..).zip(log);
-        let own_seq = with_seqs().filter(|(_, message)| message.from_uid == query.uid).map(|(seq, _)| seq).max().unwrap_or(0);
+        let own_seq =
+            with_seqs().filter(|(_, message)| message.from_uid == query.uid).map(|(seq, _)| seq).max().unwrap_or(0);
         let floor = query.counted.unwrap_or(query.floor).max(own_seq);
         pb::Head {
             first: 1,
@@ -134,7 +141,8 @@ impl State {
             first_ms: log.first().map_or(0, |message| message.time_ms),
             last_ms: log.last().map_or(0, |message| message.time_ms),
             own: own_seq,
-            gone: u32::try_from(with_seqs().filter(|(seq, message)| *seq > floor && message.is_deleted).count()).unwrap(),
+            gone: u32::try_from(with_seqs().filter(|(seq, message)| *seq > floor && message.is_deleted).count())
+                .unwrap(),
             from: 0,
         }
     }
@@ -142,7 +150,8 @@ impl State {
     fn records(&self, key: &Key, seqs: RangeInclusive<u32>, limit: usize, from_newest: bool) -> (u32, Bytes) {
         let log = self.logs.get(key).map(Vec::as_slice).unwrap_or_default();
         let found: Vec<_> = (1..).zip(log).filter(|(seq, message)| seqs.contains(seq) && !message.is_deleted).collect();
-        let found = if from_newest { &found[found.len().saturating_sub(limit)..] } else { &found[..limit.min(found.len())] };
+        let found =
+            if from_newest { &found[found.len().saturating_sub(limit)..] } else { &found[..limit.min(found.len())] };
         let mut out = BytesMut::new();
         for (seq, message) in found {
             let encoded = Message {
@@ -157,7 +166,11 @@ impl State {
                 stream_no: "",
                 payload: b"x",
             };
-            StoredMessage::encode_from_row(&mut out, u64::from(*seq), &encode_row(message.time_ms / 1000, &encode_message(&encoded)));
+            StoredMessage::encode_from_row(
+                &mut out,
+                u64::from(*seq),
+                &encode_row(message.time_ms / 1000, &encode_message(&encoded)),
+            );
         }
         (u32::try_from(found.len()).unwrap(), out.freeze())
     }
@@ -169,11 +182,16 @@ impl State {
         match how {
             pb::How::Leave => drop(self.conversations.remove(&key)),
             pb::How::IfPresent if !exists => {}
-            pb::How::IfMissing if self.conversations.get(&key).is_some_and(|row| row.kinds & change.kinds == change.kinds) => {}
+            pb::How::IfMissing
+                if self.conversations.get(&key).is_some_and(|row| row.kinds & change.kinds == change.kinds) => {}
             _ => {
                 self.clock_ms += 1;
                 let now = self.clock_ms;
-                let new_row = pb::Conversation { channel: change.channel.clone(), created_at_ms: now, ..pb::Conversation::default() };
+                let new_row = pb::Conversation {
+                    channel: change.channel.clone(),
+                    created_at_ms: now,
+                    ..pb::Conversation::default()
+                };
                 let row = self.conversations.entry(key).or_insert(new_row);
                 let had_commands = row.kinds & pb::Kinds::Commands as i32 != 0;
                 row.kinds |= change.kinds;
@@ -189,12 +207,19 @@ impl State {
     }
 
     fn acknowledge(&mut self, ack: &pb::Ack) {
-        let Some(recorded_syncs) = self.recorded_syncs.get_mut(&ack.uid).filter(|recorded_syncs| !recorded_syncs.is_empty()) else {
+        let Some(recorded_syncs) =
+            self.recorded_syncs.get_mut(&ack.uid).filter(|recorded_syncs| !recorded_syncs.is_empty())
+        else {
             return;
         };
-        let by_last_seq = recorded_syncs.iter().rposition(|recorded_sync| recorded_sync.last().is_some_and(|last| last.seq == ack.seq));
-        let by_max_seq =
-            || recorded_syncs.iter().rposition(|recorded_sync| recorded_sync.iter().map(|position| position.seq).max() == Some(ack.seq));
+        let by_last_seq = recorded_syncs
+            .iter()
+            .rposition(|recorded_sync| recorded_sync.last().is_some_and(|last| last.seq == ack.seq));
+        let by_max_seq = || {
+            recorded_syncs
+                .iter()
+                .rposition(|recorded_sync| recorded_sync.iter().map(|position| position.seq).max() == Some(ack.seq))
+        };
         let index = by_last_seq.or_else(by_max_seq).unwrap_or(0);
         for position in recorded_syncs.drain(..=index).next_back().unwrap_or_default() {
             let (kind, id) = ref_key(position.channel);
@@ -217,18 +242,22 @@ impl Node for FakeCluster {
                 pb::Answer { number: u64::try_from(last).unwrap(), ..pb::Answer::default() }
             }
             Some(pb::query::Of::Head(head)) => pb::Answer { head: Some(state.head(&head)), ..pb::Answer::default() },
-            Some(pb::query::Of::Conversation(key)) => {
-                pb::Answer { conversation: state.conversations.get(&(key.uid, ref_key(key.channel))).cloned(), ..pb::Answer::default() }
-            }
+            Some(pb::query::Of::Conversation(key)) => pb::Answer {
+                conversation: state.conversations.get(&(key.uid, ref_key(key.channel))).cloned(),
+                ..pb::Answer::default()
+            },
             Some(pb::query::Of::Contains(key)) => {
-                let is_member = state.lists.get(&list_key(key.list)).is_some_and(|members| members.contains(&key.member));
+                let is_member =
+                    state.lists.get(&list_key(key.list)).is_some_and(|members| members.contains(&key.member));
                 pb::Answer { number: is_member.into(), ..pb::Answer::default() }
             }
             Some(pb::query::Of::Count(key)) => {
                 let members = state.lists.get(&list_key(Some(key))).map_or(0, BTreeSet::len);
                 pb::Answer { number: u64::try_from(members).unwrap(), ..pb::Answer::default() }
             }
-            Some(pb::query::Of::Row(key)) => pb::Answer { value: state.table_rows.get(&row_key(key)).cloned(), ..pb::Answer::default() },
+            Some(pb::query::Of::Row(key)) => {
+                pb::Answer { value: state.table_rows.get(&row_key(key)).cloned(), ..pb::Answer::default() }
+            }
             _ => pb::Answer::default(),
         };
         Ok(queries.into_iter().map(response).collect())
@@ -247,17 +276,26 @@ impl Node for FakeCluster {
         Ok(pb::ReadReply { count, records, last_seq })
     }
 
-    async fn conversations(&self, uid: &str, after: Option<pb::ChannelRef>, limit: u32) -> Result<pb::ConversationsReply, NodeError> {
+    async fn conversations(
+        &self,
+        uid: &str,
+        after: Option<pb::ChannelRef>,
+        limit: u32,
+    ) -> Result<pb::ConversationsReply, NodeError> {
         let state = self.state.lock();
         let after = after.map(|after| ref_key(Some(after)));
-        let rest = state.conversations.iter().filter(|((owner, key), _)| owner == uid && after.as_ref().is_none_or(|after| key > after));
+        let rest = state
+            .conversations
+            .iter()
+            .filter(|((owner, key), _)| owner == uid && after.as_ref().is_none_or(|after| key > after));
         let limit = if self.page_size == 0 { limit as usize } else { self.page_size };
         let all: Vec<_> = rest.map(|(_, row)| row.clone()).collect();
         Ok(pb::ConversationsReply { more: all.len() > limit, conversations: all.into_iter().take(limit).collect() })
     }
 
     async fn changed_conversations(&self, request: pb::NewsRequest) -> Result<pb::NewsReply, NodeError> {
-        let error = |code: pb::Code| Err(CallError::from(pb::Error { code: code.into(), ..pb::Error::default() }).into());
+        let error =
+            |code: pb::Code| Err(CallError::from(pb::Error { code: code.into(), ..pb::Error::default() }).into());
         let state = self.state.lock();
         if self.is_old_release.load(Ordering::Relaxed)
             || request.unless.clone().is_some_and(|key| state.table_rows.contains_key(&row_key(key)))
@@ -265,7 +303,8 @@ impl Node for FakeCluster {
             return error(pb::Code::Rejected);
         }
         let is_chat = request.kinds() == pb::Kinds::Chat;
-        let external_id = |key: &Key| user_facing_id(&request.uid, &key.1, ChannelType(u8::try_from(key.0).unwrap())).to_owned();
+        let external_id =
+            |key: &Key| user_facing_id(&request.uid, &key.1, ChannelType(u8::try_from(key.0).unwrap())).to_owned();
         let is_selected = |((uid, key), row): &(&(String, Key), &pb::Conversation)| {
             *uid == request.uid && row.kinds & request.kinds != 0 && !(is_chat && external_id(key) == SYSTEM_UID)
         };
@@ -278,16 +317,30 @@ impl Node for FakeCluster {
             let conversation = Some(row.clone());
             if !is_chat {
                 let log = state.logs.get(&(key.0, format!("{}{CMD_SUFFIX}", key.1)));
-                changed.extend(log.filter(|log| log.len() > row.commands as usize).map(|_| pb::News { conversation, recent: None }));
+                changed.extend(
+                    log.filter(|log| log.len() > row.commands as usize)
+                        .map(|_| pb::News { conversation, recent: None }),
+                );
                 continue;
             }
-            let Some(bound) = filter.lower_bound(&external_id(key), ChannelType(u8::try_from(key.0).unwrap()), row.read) else { continue };
+            let Some(bound) =
+                filter.lower_bound(&external_id(key), ChannelType(u8::try_from(key.0).unwrap()), row.read)
+            else {
+                continue;
+            };
             let uid = request.uid.clone();
             let floor = bound.max(row.deleted);
             let counted = Some(row.read.max(row.deleted));
-            let head = Some(state.head(&pb::HeadOf { channel: row.channel.clone(), uid, floor, counted, ..pb::HeadOf::default() }));
+            let head = Some(state.head(&pb::HeadOf {
+                channel: row.channel.clone(),
+                uid,
+                floor,
+                counted,
+                ..pb::HeadOf::default()
+            }));
             let (count, records) = state.records(key, floor + 1..=u32::MAX, request.limit as usize, true);
-            let recent = Some(pb::Recent { head, count, records }).filter(|_| self.page_size == 0 || changed.len() < self.page_size);
+            let recent = Some(pb::Recent { head, count, records })
+                .filter(|_| self.page_size == 0 || changed.len() < self.page_size);
             if count > 0 {
                 changed.push(pb::News { conversation, recent });
             }
@@ -299,7 +352,8 @@ impl Node for FakeCluster {
         let state = self.state.lock();
         let recent = |channel: pb::HeadOf| {
             let head = state.head(&channel);
-            let (count, records) = state.records(&ref_key(channel.channel), channel.floor + 1..=u32::MAX, limit as usize, true);
+            let (count, records) =
+                state.records(&ref_key(channel.channel), channel.floor + 1..=u32::MAX, limit as usize, true);
             pb::Recent { head: Some(head), count, records }
         };
         let page_size = if self.page_size == 0 { channels.len() } else { self.page_size };
@@ -343,7 +397,8 @@ impl Node for FakeCluster {
     }
     async fn scan(&self, request: pb::ScanRequest) -> Result<pb::ScanReply, NodeError> {
         let state = self.state.lock();
-        let members = state.lists.get(&list_key(request.list)).into_iter().flatten().filter(|uid| **uid > request.after);
+        let members =
+            state.lists.get(&list_key(request.list)).into_iter().flatten().filter(|uid| **uid > request.after);
         let members = members.map(|uid| pb::Member { uid: uid.clone(), ..pb::Member::default() }).collect();
         Ok(pb::ScanReply { members, more: false })
     }

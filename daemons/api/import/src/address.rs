@@ -5,7 +5,8 @@ use reqwest::Url;
 /// Default port of the HTTP API of the original WuKongIM.
 const DEFAULT_API_PORT: u16 = 5001;
 
-/// Parses the operator's input. `http://`, the port and a trailing slash are optional. A path is kept, because a proxy may serve the API under one.
+/// Parses the operator's input. `http://`, the port and a trailing slash are optional. A path is kept, because a proxy
+/// may serve the API under one.
 ///
 /// # Errors
 /// A text for the operator, when this is not an address of the HTTP API.
@@ -14,11 +15,15 @@ pub(super) fn parse(input: &str) -> Result<Url, String> {
     if input.is_empty() {
         return Err("the address of the old server is missing: wkctl import http://old-server:5001".to_owned());
     }
-    let (text, has_scheme) = if input.contains("://") { (input.to_owned(), true) } else { (format!("http://{input}"), false) };
-    let mut url = Url::parse(&text).map_err(|err| format!("{input:?} is not an address ({err}): expected http://old-server:5001"))?;
+    let (text, has_scheme) =
+        if input.contains("://") { (input.to_owned(), true) } else { (format!("http://{input}"), false) };
+    let mut url = Url::parse(&text)
+        .map_err(|err| format!("{input:?} is not an address ({err}): expected http://old-server:5001"))?;
     if !matches!(url.scheme(), "http" | "https") {
         let host = url.host_str().unwrap_or("old-server");
-        return Err(format!("{input:?} is for clients; an import reads the HTTP API: wkctl import http://{host}:{DEFAULT_API_PORT}"));
+        return Err(format!(
+            "{input:?} is for clients; an import reads the HTTP API: wkctl import http://{host}:{DEFAULT_API_PORT}"
+        ));
     }
     if !has_scheme && url.port().is_none() && url.set_port(Some(DEFAULT_API_PORT)).is_err() {
         return Err(format!("{input:?} is not an address: expected http://old-server:5001"));
@@ -54,7 +59,14 @@ mod tests {
 
     #[test]
     fn accepts_common_address_spellings() {
-        for input in ["http://old:5001", "old:5001", "http://old:5001/", " old ", "\"http://old:5001//\"", "HTTP://OLD:5001/?a=1#b"] {
+        for input in [
+            "http://old:5001",
+            "old:5001",
+            "http://old:5001/",
+            " old ",
+            "\"http://old:5001//\"",
+            "HTTP://OLD:5001/?a=1#b",
+        ] {
             assert_eq!(parse(input).unwrap().as_str(), "http://old:5001/", "{input}");
         }
         assert_eq!(parse("https://im.example.com/api/").unwrap().as_str(), "https://im.example.com/api");

@@ -1,4 +1,5 @@
-//! Imports channels: settings, members, lists. Users who are found here for the first time are imported before they become members.
+//! Imports channels: settings, members, lists. Users who are found here for the first time are imported before they
+//! become members.
 
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
@@ -16,7 +17,8 @@ use super::users::{conversation_command, put_command, to_internal_id};
 impl ImportRun {
     /// Imports all channels that have a row in the old server's channel table.
     pub(super) async fn import_channels(&self, mut position: ListPosition) -> Result<(), ImportError> {
-        while let Some(mut channels) = self.source.next_page::<Channel>(&["cluster", "channels"], &mut position).await? {
+        while let Some(mut channels) = self.source.next_page::<Channel>(&["cluster", "channels"], &mut position).await?
+        {
             self.progress.add_found(Category::Channels, channels.len());
             if !self.is_dry_run {
                 channels.retain(|channel| self.check_id(&channel.channel_id));
@@ -29,8 +31,8 @@ impl ImportRun {
         Ok(())
     }
 
-    /// Writes the rows of channels. Settings that the old server does not return (`large`, `send_ban`, `allow_stranger`) keep their current values on
-    /// this server.
+    /// Writes the rows of channels. Settings that the old server does not return (`large`, `send_ban`,
+    /// `allow_stranger`) keep their current values on this server.
     pub(super) async fn write_channels(&self, channels: &[Channel]) -> Result<(), ImportError> {
         let key = |channel: &Channel| pb::RowKey {
             table: pb::Table::ChannelInfo.into(),
@@ -41,7 +43,8 @@ impl ImportRun {
             let content = format!("{} {}", channel.ban, channel.disband);
             Fingerprint::new("channel", &channel.channel_id, channel.channel_type.into(), &content)
         };
-        let changed: Vec<&Channel> = channels.iter().filter(|channel| !self.fingerprints.is_unchanged(fingerprint(channel))).collect();
+        let changed: Vec<&Channel> =
+            channels.iter().filter(|channel| !self.fingerprints.is_unchanged(fingerprint(channel))).collect();
         let stored = self.target.read_rows(changed.iter().map(|channel| key(channel)).collect()).await?;
         let mut replaced = 0;
         let row = |(channel, stored): (&&Channel, Option<Vec<u8>>)| {
@@ -65,8 +68,8 @@ impl ImportRun {
         Ok(())
     }
 
-    /// Imports the members, the deny list and the allow list of a channel, at most once per run. The lists of a person channel are imported with the
-    /// user.
+    /// Imports the members, the deny list and the allow list of a channel, at most once per run. The lists of a person
+    /// channel are imported with the user.
     pub(super) async fn import_lists(&self, id: String, kind: u8) -> Result<(), ImportError> {
         let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: kind.into() };
         if ChannelType(kind) == ChannelType::PERSON {
@@ -86,8 +89,8 @@ impl ImportRun {
         Ok(())
     }
 
-    /// Imports channels that have messages but may have no row in the channel table: one-to-one chats, and channels for which the old
-    /// server stores only member lists.
+    /// Imports channels that have messages but may have no row in the channel table: one-to-one chats, and channels for
+    /// which the old server stores only member lists.
     pub(super) async fn import_log_channels(&self, node: u64, mut position: ListPosition) -> Result<(), ImportError> {
         let node = node.to_string();
         let path = ["cluster", "nodes", &*node, "channels"];
@@ -104,7 +107,8 @@ impl ImportRun {
         Ok(())
     }
 
-    /// Creates the conversations that a channel's messages or commands imply. The channel's members must already be imported.
+    /// Creates the conversations that a channel's messages or commands imply. The channel's members must already be
+    /// imported.
     pub(super) async fn create_conversations(&self, log: ChannelLog) -> Result<(), ImportError> {
         let kind = ChannelType(log.channel_type);
         let Some(id) = to_internal_id(&log.channel_id, log.channel_type) else { return Ok(()) };
@@ -115,23 +119,34 @@ impl ImportRun {
         self.import_user_data(&users).await?;
         let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: kind.0.into() };
         let is_command_log = channel.id != id;
-        // COMPAT: the original keeps new one-to-one and command conversations in memory at first, and stores only 100 of them per minute. The stored
-        // ones are already imported. This creates the rest, with all messages unread.
+        // COMPAT: the original keeps new one-to-one and command conversations in memory at first, and stores only 100
+        // of them per minute. The stored ones are already imported. This creates the rest, with all messages unread.
         let last_command_seq = if is_command_log { log.last_message_seq } else { 0 };
         let fingerprint = Fingerprint::new("conversations of", &id, kind.0.into(), &last_command_seq.to_string());
-        let is_new = log.last_message_seq > 0 && kind != ChannelType::LIVE && !self.fingerprints.is_unchanged(fingerprint);
+        let is_new =
+            log.last_message_seq > 0 && kind != ChannelType::LIVE && !self.fingerprints.is_unchanged(fingerprint);
         if !is_new || !(is_command_log || matches!(kind, ChannelType::PERSON | ChannelType::CUSTOMER_SERVICE)) {
             return Ok(());
         }
         if is_command_log && has_members(&log) {
-            users.extend(self.target.read_members(&pb::ListKey { list: List::Subscribers.into(), channel: Some(channel.clone()) }).await?);
+            users.extend(
+                self.target
+                    .read_members(&pb::ListKey { list: List::Subscribers.into(), channel: Some(channel.clone()) })
+                    .await?,
+            );
         }
         let kinds = if is_command_log { Kinds::Commands } else { Kinds::Chat }.into();
         let missing = |uid: &String| {
-            let change = pb::ConversationChange { channel: Some(channel.clone()), kinds, how: How::IfMissing.into(), ..Default::default() };
+            let change = pb::ConversationChange {
+                channel: Some(channel.clone()),
+                kinds,
+                how: How::IfMissing.into(),
+                ..Default::default()
+            };
             conversation_command(uid, change)
         };
-        let missing: Vec<pb::Command> = users.iter().filter(|uid| *uid != SYSTEM_UID && self.check_id(uid)).map(missing).collect();
+        let missing: Vec<pb::Command> =
+            users.iter().filter(|uid| *uid != SYSTEM_UID && self.check_id(uid)).map(missing).collect();
         self.target.write(&missing).await?;
         self.fingerprints.insert(fingerprint);
         Ok(())

@@ -1,4 +1,5 @@
-//! Saved state of a run, for the next process: `<data>/api/import/run`. Only the system user that runs the node can read this file.
+//! Saved state of a run, for the next process: `<data>/api/import/run`. Only the system user that runs the node can
+//! read this file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -29,7 +30,8 @@ pub(super) struct Checkpoint {
     /// Number of finished steps.
     #[serde(rename = "parts")]
     pub(super) steps_done: usize,
-    /// Position in the next step: entries created at or after this time are finished. Unit: ns since 1970; 0: the step has not begun.
+    /// Position in the next step: entries created at or after this time are finished. Unit: ns since 1970; 0: the step
+    /// has not begun.
     #[serde(rename = "created_at")]
     pub(super) cursor_created_at: i64,
     /// Number of messages that are missing here.
@@ -41,7 +43,8 @@ pub(super) struct Checkpoint {
     /// Positions of the old server's logs when this run began.
     #[serde(rename = "next")]
     pub(super) start_positions: LogPositions,
-    /// The old server has refused a request. An incremental run would not request that data again, so the next run compares everything.
+    /// The old server has refused a request. An incremental run would not request that data again, so the next run
+    /// compares everything.
     #[serde(rename = "refused")]
     pub(super) had_refusal: bool,
     /// A run was completed, so users may have moved to this server.
@@ -118,7 +121,9 @@ mod tests {
         folder.create().unwrap();
         assert!(folder.read().is_none());
         let state = ImportState { run: 7, ..ImportState::default() };
-        folder.write(&Checkpoint { token: "secret".to_owned(), steps_done: 3, state, ..Checkpoint::default() }).unwrap();
+        folder
+            .write(&Checkpoint { token: "secret".to_owned(), steps_done: 3, state, ..Checkpoint::default() })
+            .unwrap();
         let checkpoint = folder.read().unwrap();
         assert_eq!((&*checkpoint.token, checkpoint.steps_done, checkpoint.state.run), ("secret", 3, 7));
         assert_eq!(fs::metadata(folder.path().join("run")).unwrap().permissions().mode() & 0o777, 0o600);

@@ -1,4 +1,5 @@
-//! Limits parallel requests to the old server: the limit drops by one after each failure, and rises by one after a series of successes.
+//! Limits parallel requests to the old server: the limit drops by one after each failure, and rises by one after a
+//! series of successes.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -29,7 +30,12 @@ impl AdaptiveLimiter {
     /// `permits_max`: maximum number of parallel requests, at least one.
     pub(super) fn new(permits_max: usize) -> Self {
         let permits_max = permits_max.max(1);
-        Self { semaphore: Semaphore::new(permits_max), permits_max, withheld: AtomicUsize::new(0), successes: AtomicUsize::new(0) }
+        Self {
+            semaphore: Semaphore::new(permits_max),
+            permits_max,
+            withheld: AtomicUsize::new(0),
+            successes: AtomicUsize::new(0),
+        }
     }
 
     /// Waits for a permit.
@@ -44,7 +50,8 @@ impl RequestPermit<'_> {
     pub(super) fn record_success(self) {
         let limiter = self.limiter;
         if (limiter.successes.fetch_add(1, Ordering::Relaxed) + 1).is_multiple_of(SUCCESSES_PER_INCREASE) {
-            let restored = limiter.withheld.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| withheld.checked_sub(1));
+            let restored =
+                limiter.withheld.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| withheld.checked_sub(1));
             limiter.semaphore.add_permits(usize::from(restored.is_ok()));
         }
     }
@@ -53,9 +60,9 @@ impl RequestPermit<'_> {
     pub(super) fn record_failure(self) {
         let limiter = self.limiter;
         limiter.successes.store(0, Ordering::Relaxed);
-        let reduced = limiter
-            .withheld
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| (withheld + 1 < limiter.permits_max).then_some(withheld + 1));
+        let reduced = limiter.withheld.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |withheld| {
+            (withheld + 1 < limiter.permits_max).then_some(withheld + 1)
+        });
         if let (Ok(_), Some(permit)) = (reduced, self.permit) {
             permit.forget();
         }

@@ -14,7 +14,8 @@ use super::responses;
 
 /// Key of `stream.finish`.
 const FINISH_EVENT_KEY: &str = "__finish__";
-/// Writer id for the events of imported streams. Workers use their incarnation number as writer id, and that is never 1.
+/// Writer id for the events of imported streams. Workers use their incarnation number as writer id, and that is
+/// never 1.
 const IMPORT_WRITER_ID: u64 = 1;
 
 /// Reason why a message cannot be imported.
@@ -44,13 +45,17 @@ pub(super) fn append_record(out: &mut BytesMut, old: &responses::Message) -> Res
     if seq.is_none() || old.message_id <= 0 {
         return Err(SkipReason::Malformed);
     }
-    if payload.len() > PAYLOAD_BYTES_MAX || [from_uid, &old.client_msg_no, &old.topic].iter().any(|text| text.len() > ID_BYTES_MAX) {
+    if payload.len() > PAYLOAD_BYTES_MAX
+        || [from_uid, &old.client_msg_no, &old.topic].iter().any(|text| text.len() > ID_BYTES_MAX)
+    {
         return Err(SkipReason::TooLong);
     }
     let header = &old.header;
     let message = Message {
         message_id: old.message_id,
-        flags: u8::from(header.no_persist == 1) | u8::from(header.red_dot == 1) << 1 | u8::from(header.sync_once == 1) << 2,
+        flags: u8::from(header.no_persist == 1)
+            | u8::from(header.red_dot == 1) << 1
+            | u8::from(header.sync_once == 1) << 2,
         setting: old.setting | if old.is_stream == 1 { SETTING_STREAM } else { 0 },
         expire: old.expire,
         client_seq: 0,
@@ -65,20 +70,35 @@ pub(super) fn append_record(out: &mut BytesMut, old: &responses::Message) -> Res
     Ok(())
 }
 
-/// Converts the state of a stream message. Returns `None` if the message has no events. `channel` is the stream's channel, never its command channel.
-/// `revision` is the revision of the events that this server has stored so far.
-pub(super) fn events_change(old: &responses::Message, channel: &pb::ChannelRef, revision: u64) -> Option<pb::EventsChange> {
+/// Converts the state of a stream message. Returns `None` if the message has no events. `channel` is the stream's
+/// channel, never its command channel. `revision` is the revision of the events that this server has stored so far.
+pub(super) fn events_change(
+    old: &responses::Message,
+    channel: &pb::ChannelRef,
+    revision: u64,
+) -> Option<pb::EventsChange> {
     let meta = &old.event_meta;
     let mut keys: Vec<pb::EventKey> = meta.events.iter().take(STREAM_KEYS_MAX - 1).map(to_event_key).collect();
     if meta.completed {
-        keys.push(pb::EventKey { key: FINISH_EVENT_KEY.to_owned(), status: EventStatus::Closed.into(), ..pb::EventKey::default() });
+        keys.push(pb::EventKey {
+            key: FINISH_EVENT_KEY.to_owned(),
+            status: EventStatus::Closed.into(),
+            ..pb::EventKey::default()
+        });
     }
     if keys.is_empty() || old.client_msg_no.is_empty() {
         return None;
     }
     let last_seq = keys.iter().map(|key| key.seq).max().unwrap_or(0);
     let stream_ref = pb::EventsOf { channel: Some(channel.clone()), client_msg_no: old.client_msg_no.clone() };
-    let events = pb::Events { revision: revision + 1, writer: IMPORT_WRITER_ID, last_seq, keys, absorbed: Vec::new(), omitted: false };
+    let events = pb::Events {
+        revision: revision + 1,
+        writer: IMPORT_WRITER_ID,
+        last_seq,
+        keys,
+        absorbed: Vec::new(),
+        omitted: false,
+    };
     Some(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() })
 }
 
@@ -122,7 +142,10 @@ mod tests {
         assert_eq!((records.len(), stored_message.message_seq, stored_message.timestamp_s), (1, 3, 1_700_000_000));
         let actual = stored_message.message;
         assert_eq!((actual.flags, actual.setting, actual.expire, actual.message_id), (6, 8, 9, 7));
-        assert_eq!((actual.from_uid, actual.client_msg_no, actual.topic, actual.payload), (SYSTEM_UID, "n", "t", &[255, 0, 1][..]));
+        assert_eq!(
+            (actual.from_uid, actual.client_msg_no, actual.topic, actual.payload),
+            (SYSTEM_UID, "n", "t", &[255, 0, 1][..])
+        );
     }
 
     #[test]
@@ -131,7 +154,10 @@ mod tests {
             (r#"{"message_id":7,"message_seq":0}"#, SkipReason::Malformed),
             (r#"{"message_id":0,"message_seq":1}"#, SkipReason::Malformed),
             (r#"{"message_id":7,"message_seq":1,"payload":"?"}"#, SkipReason::Malformed),
-            (&format!(r#"{{"message_id":7,"message_seq":1,"client_msg_no":"{}"}}"#, "x".repeat(513)), SkipReason::TooLong),
+            (
+                &format!(r#"{{"message_id":7,"message_seq":1,"client_msg_no":"{}"}}"#, "x".repeat(513)),
+                SkipReason::TooLong,
+            ),
         ] {
             let mut out = BytesMut::new();
             assert_eq!((append_record(&mut out, &message(json)), out.is_empty()), (Err(reason), true), "{json}");

@@ -1,5 +1,5 @@
-//! Fingerprints of the old server's data at the last run. A run skips data whose fingerprint has not changed. So an accidental run after the clients
-//! have moved to this server does not undo their changes.
+//! Fingerprints of the old server's data at the last run. A run skips data whose fingerprint has not changed. So an
+//! accidental run after the clients have moved to this server does not undo their changes.
 //!
 //! The file is a list of records: 8 bytes for the key and 8 bytes for the content. The last record of each key counts.
 
@@ -33,7 +33,10 @@ pub(super) struct Fingerprint {
 impl Fingerprint {
     /// `kind` distinguishes objects with the same id.
     pub(super) fn new(kind: &str, id: &str, sub_id: u64, content_hash: &str) -> Self {
-        Self { key_hash: hash_payload(format!("{kind}\n{sub_id}\n{id}").as_bytes()), content_hash: hash_payload(content_hash.as_bytes()) }
+        Self {
+            key_hash: hash_payload(format!("{kind}\n{sub_id}\n{id}").as_bytes()),
+            content_hash: hash_payload(content_hash.as_bytes()),
+        }
     }
 }
 
@@ -50,11 +53,13 @@ impl Fingerprints {
         let read_u64 = |record: &[u8], offset: usize| {
             record.get(offset..offset + 8).and_then(|part| part.try_into().ok()).map_or(0, u64::from_le_bytes)
         };
-        let by_key: HashMap<u64, u64> = bytes.chunks_exact(RECORD_BYTES).map(|record| (read_u64(record, 0), read_u64(record, 8))).collect();
+        let by_key: HashMap<u64, u64> =
+            bytes.chunks_exact(RECORD_BYTES).map(|record| (read_u64(record, 0), read_u64(record, 8))).collect();
         // Rewrite the file without replaced records, and without a partial record at its end.
         let temp_path = path.with_extension("new");
         let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temp_path)?;
-        let records: Vec<u8> = by_key.iter().flat_map(|(key_hash, content_hash)| encode_record(*key_hash, *content_hash)).collect();
+        let records: Vec<u8> =
+            by_key.iter().flat_map(|(key_hash, content_hash)| encode_record(*key_hash, *content_hash)).collect();
         file.write_all(&records)?;
         file.sync_all()?;
         fs::rename(&temp_path, &path)?;

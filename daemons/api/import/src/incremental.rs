@@ -1,5 +1,5 @@
-//! Incremental import, used after the first run. Imports only the changes recorded in the old server's logs, and the messages sent since the last
-//! run.
+//! Incremental import, used after the first run. Imports only the changes recorded in the old server's logs, and the
+//! messages sent since the last run.
 
 use std::collections::BTreeMap;
 
@@ -21,11 +21,13 @@ use super::source::{ListPosition, SourceError};
 use super::users::{conversation_command, put_command, to_internal_id};
 use crate::limits::{IMPORT_SCAN_MESSAGES_MAX, IMPORT_SCAN_PAGE_SIZE};
 
-/// Overlap with the last run: clocks of the old cluster may differ, and a message is stored after it has received its id.
+/// Overlap with the last run: clocks of the old cluster may differ, and a message is stored after it has received its
+/// id.
 const OVERLAP_MS: i64 = 120_000;
 
 impl ImportRun {
-    /// Imports the changes since the last run. Returns false if the changes cannot be determined, so that everything has to be compared.
+    /// Imports the changes since the last run. Returns false if the changes cannot be determined, so that everything
+    /// has to be compared.
     pub(super) async fn import_incremental(&self, slots: &[Slot], since: &LogPositions) -> Result<bool, ImportError> {
         let Some(changes) = self.changes_since(slots, since).await? else { return Ok(false) };
         let logs = self.logs_changed_since(since.at_ms).await?;
@@ -39,8 +41,10 @@ impl ImportRun {
         self.write_devices(&devices).await?;
 
         self.progress.begin_phase(ImportPhase::Channels, 0);
-        try_for_each(changes.channels.iter().cloned().collect(), self.concurrency, |channel_key| self.reimport_channel(channel_key))
-            .await?;
+        try_for_each(changes.channels.iter().cloned().collect(), self.concurrency, |channel_key| {
+            self.reimport_channel(channel_key)
+        })
+        .await?;
         self.write_details(&changes).await?;
         self.target.invalidate_caches().await?;
 
@@ -61,7 +65,10 @@ impl ImportRun {
         self.create_conversations(log.clone()).await?;
         let Some(log) = LogPair::new(log) else { return Ok(()) };
         let head = self.target.log_heads(vec![log.channel.clone()]).await?.pop().unwrap_or_default();
-        self.progress.add_found(Category::Messages, usize::try_from(log.source_log.last_message_seq.saturating_sub(head.seq)).unwrap_or(0));
+        self.progress.add_found(
+            Category::Messages,
+            usize::try_from(log.source_log.last_message_seq.saturating_sub(head.seq)).unwrap_or(0),
+        );
         self.import_log(log, head).await
     }
 
@@ -71,15 +78,18 @@ impl ImportRun {
         for node in nodes {
             let mut position = ListPosition::default();
             while let Some(logs) = self.next_logs(node, &mut position).await? {
-                let behind =
-                    logs.into_iter().filter(|(log, head)| head.seq < log.source_log.last_message_seq).map(|(log, _)| log.source_log);
+                let behind = logs
+                    .into_iter()
+                    .filter(|(log, head)| head.seq < log.source_log.last_message_seq)
+                    .map(|(log, _)| log.source_log);
                 try_for_each(behind.collect(), self.concurrency, |log| self.import_log_tail(log)).await?;
             }
         }
         Ok(())
     }
 
-    /// Finds logs with messages since this time, each with its newest sequence. `None`: there are so many that it is faster to check all logs.
+    /// Finds logs with messages since this time, each with its newest sequence. `None`: there are so many that it is
+    /// faster to check all logs.
     async fn logs_changed_since(&self, since_ms: i64) -> Result<Option<Vec<ChannelLog>>, ImportError> {
         let mut last_seqs: BTreeMap<SourceChannelKey, u64> = BTreeMap::new();
         let mut after = first_id(since_ms - OVERLAP_MS, NodeId(0), 0).max(1);
@@ -120,7 +130,11 @@ impl ImportRun {
         self.import_lists(id, kind).await
     }
 
-    async fn reimport_stream(&self, (channel_id, channel_type): SourceChannelKey, client_msg_no: String) -> Result<(), ImportError> {
+    async fn reimport_stream(
+        &self,
+        (channel_id, channel_type): SourceChannelKey,
+        client_msg_no: String,
+    ) -> Result<(), ImportError> {
         let kind = channel_type.to_string();
         let query = [("channel_id", &*channel_id), ("channel_type", &*kind), ("client_msg_no", &*client_msg_no)];
         let seq = self.source.get::<Message>(&["message", "byclientmsgno"], &query).await?.message_seq;
@@ -129,7 +143,8 @@ impl ImportRun {
         self.store_streams(&source_log, &messages).await
     }
 
-    /// Reads the old server's metadata logs from the start, to import channel flags and conversation deletions. No list route returns these.
+    /// Reads the old server's metadata logs from the start, to import channel flags and conversation deletions. No list
+    /// route returns these.
     pub(super) async fn import_log_details(&self, slots: &[Slot]) -> Result<(), ImportError> {
         try_for_each(slots.to_vec(), self.concurrency, |slot| async move {
             let mut after = LogPositions::default().index_for(&slot);
@@ -144,12 +159,17 @@ impl ImportRun {
 
     async fn write_details(&self, changes: &Changes) -> Result<(), ImportError> {
         let deleted = changes.deleted_seqs.iter().filter_map(|((uid, (id, kind)), seq)| {
-            let channel = pb::ChannelRef { id: base_id(&to_internal_id(id, *kind)?).to_owned(), r#type: (*kind).into() };
-            Some((pb::ConversationKey { uid: uid.clone(), channel: Some(channel) }, u32::try_from(*seq).unwrap_or(u32::MAX)))
+            let channel =
+                pb::ChannelRef { id: base_id(&to_internal_id(id, *kind)?).to_owned(), r#type: (*kind).into() };
+            Some((
+                pb::ConversationKey { uid: uid.clone(), channel: Some(channel) },
+                u32::try_from(*seq).unwrap_or(u32::MAX),
+            ))
         });
         let (keys, seqs): (Vec<_>, Vec<_>) = deleted.unzip();
         let kinds = self.target.conversation_kinds(&keys).await?;
-        // Only chat conversations have messages to delete. A user who has left a channel may still have a command conversation for it.
+        // Only chat conversations have messages to delete. A user who has left a channel may still have a command
+        // conversation for it.
         let chats = keys.into_iter().zip(seqs).zip(kinds).filter(|(_, kinds)| kinds & Kinds::Chat as i32 != 0);
         let deleted = chats.map(|((pb::ConversationKey { uid, channel }, seq), _)| {
             let (deleted, mode) = (Some(seq), How::IfPresent.into());
@@ -159,9 +179,15 @@ impl ImportRun {
             )
         });
         self.target.write(&deleted.collect::<Vec<_>>()).await?;
-        let flag_changes: Vec<(&SourceChannelKey, &ChannelFlags)> = changes.flags.iter().filter(|((id, _), _)| self.check_id(id)).collect();
-        let key = |(id, kind): &SourceChannelKey| pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.clone(), sub: (*kind).into() };
-        let rows = self.target.read_rows(flag_changes.iter().map(|(channel_key, _)| key(channel_key)).collect()).await?;
+        let flag_changes: Vec<(&SourceChannelKey, &ChannelFlags)> =
+            changes.flags.iter().filter(|((id, _), _)| self.check_id(id)).collect();
+        let key = |(id, kind): &SourceChannelKey| pb::RowKey {
+            table: pb::Table::ChannelInfo.into(),
+            id: id.clone(),
+            sub: (*kind).into(),
+        };
+        let rows =
+            self.target.read_rows(flag_changes.iter().map(|(channel_key, _)| key(channel_key)).collect()).await?;
         let changed = flag_changes.into_iter().zip(rows).filter_map(|((channel_key, flags), row)| {
             let old = pb::ChannelInfoRow::decode(&*row?).ok()?;
             let large = flags.large;

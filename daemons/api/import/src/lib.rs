@@ -1,4 +1,5 @@
-//! Imports the data of an original WuKongIM v2 (`docs/moving-in.md`). The import reads the HTTP routes of the old server, which stays in service.
+//! Imports the data of an original WuKongIM v2 (`docs/moving-in.md`). The import reads the HTTP routes of the old
+//! server, which stays in service.
 //!
 //! | Part | Purpose |
 //! |---|---|

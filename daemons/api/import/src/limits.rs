@@ -14,7 +14,8 @@ pub const IMPORT_RESPONSE_BYTES_MAX: usize = 128 << 20;
 pub const IMPORT_MESSAGES_BYTES_MAX: usize = 16 << 20;
 /// Messages in the first request for a channel. Source: `docs/protocol/http.md` §7.
 pub const IMPORT_MESSAGES_INITIAL: usize = 500;
-/// Largest number of messages in one request. The number starts at [`IMPORT_MESSAGES_INITIAL`] and doubles with each request.
+/// Largest number of messages in one request. The number starts at [`IMPORT_MESSAGES_INITIAL`] and doubles with each
+/// request.
 pub const IMPORT_MESSAGES_MAX: usize = 10_000;
 /// Maximum number of messages in one request to the cluster. The cluster refuses larger requests.
 pub const IMPORT_BATCH_MESSAGES: usize = 256;
@@ -36,10 +37,11 @@ pub const IMPORT_BACKOFF_MAX: Duration = Duration::from_secs(30);
 pub const IMPORT_ATTEMPTS_MAX: u32 = 5;
 /// Maximum number of changes that a later run applies one by one. If there are more, the run compares all data.
 pub const IMPORT_CHANGES_MAX: usize = 100_000;
-/// Maximum number of new messages that a later run finds by scanning message ids. If there are more, all channels are asked for their last messages.
+/// Maximum number of new messages that a later run finds by scanning message ids. If there are more, all channels are
+/// asked for their last messages.
 pub const IMPORT_SCAN_MESSAGES_MAX: usize = 10_000;
-/// Page size of the scan for new messages. Large pages are slow: the original reads eight times as many messages as it returns, and one page of 1,000
-/// takes five times as long as five pages of 200 together.
+/// Page size of the scan for new messages. Large pages are slow: the original reads eight times as many messages as it
+/// returns, and one page of 1,000 takes five times as long as five pages of 200 together.
 pub const IMPORT_SCAN_PAGE_SIZE: usize = 200;
 /// Number of users whose unread counts are compared at the end of an import.
 pub const IMPORT_VERIFY_SAMPLE_SIZE: usize = 100;

@@ -1,6 +1,6 @@
-//! Reads the member lists of channels whose ids cannot be used in a URL path on the old server. That server treats a slash in an id as a path
-//! separator, and its nodes do not re-encode the id when they forward a request. So these lists are rebuilt from the old server's logs, which record
-//! each added and removed member.
+//! Reads the member lists of channels whose ids cannot be used in a URL path on the old server. That server treats a
+//! slash in an id as a path separator, and its nodes do not re-encode the id when they forward a request. So these
+//! lists are rebuilt from the old server's logs, which record each added and removed member.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -54,7 +54,12 @@ impl ImportRun {
     }
 
     /// Reads a list from the logs, for a channel that cannot be requested. `None`: the logs cannot be read.
-    pub(super) async fn list_from_logs(&self, id: &str, kind: u8, list_name: &'static str) -> Result<Option<Vec<String>>, ImportError> {
+    pub(super) async fn list_from_logs(
+        &self,
+        id: &str,
+        kind: u8,
+        list_name: &'static str,
+    ) -> Result<Option<Vec<String>>, ImportError> {
         // Parallel calls wait here, and then use the same result.
         let mut cached = self.replayed_lists.lock().await;
         if cached.is_none() {
@@ -98,9 +103,16 @@ mod tests {
             let data = format!(r#"{{"channelId":"{id}","channelType":2,"uids":{uids}}}"#);
             lists.apply(&LogEntry { index: 1, cmd: cmd.to_owned(), data }, |id| id.contains('/'));
         }
-        let members =
-            |list_name| lists.0.get(&("a/b".to_owned(), 2, list_name)).map(|list| list.iter().map(String::as_str).collect::<Vec<_>>());
-        assert_eq!((members("subscribers"), members("denylist"), members("allowlist")), (Some(vec!["ben", "dan"]), Some(vec![]), None));
+        let members = |list_name| {
+            lists
+                .0
+                .get(&("a/b".to_owned(), 2, list_name))
+                .map(|list| list.iter().map(String::as_str).collect::<Vec<_>>())
+        };
+        assert_eq!(
+            (members("subscribers"), members("denylist"), members("allowlist")),
+            (Some(vec!["ben", "dan"]), Some(vec![]), None)
+        );
         assert_eq!(lists.0.len(), 2, "ids without a slash are not tracked");
     }
 }

@@ -1,6 +1,7 @@
-//! Finds out what has changed on the old server, by reading its metadata logs. The old server keeps one log for each slot (partition), and never
-//! trims it. After the first run only new log entries are read, and only the data that they refer to is requested. This takes seconds. The logs also
-//! contain data that no list route returns: `send_ban`, and the sequence up to which a conversation was deleted.
+//! Finds out what has changed on the old server, by reading its metadata logs. The old server keeps one log for each
+//! slot (partition), and never trims it. After the first run only new log entries are read, and only the data that they
+//! refer to is requested. This takes seconds. The logs also contain data that no list route returns: `send_ban`, and
+//! the sequence up to which a conversation was deleted.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -99,7 +100,11 @@ impl Changes {
         let Ok(value) = serde_json::from_str::<Value>(&entry.data) else {
             return entry.data.is_empty() && self.add_command(&entry.cmd, EntryData::default());
         };
-        let items = if value.is_array() { serde_json::from_value(value) } else { serde_json::from_value(value).map(|data| vec![data]) };
+        let items = if value.is_array() {
+            serde_json::from_value(value)
+        } else {
+            serde_json::from_value(value).map(|data| vec![data])
+        };
         // An entry with a plain list of uids is about system accounts, which every run compares.
         let items: Vec<EntryData> = items.unwrap_or_default();
         items.into_iter().all(|data| self.add_command(&entry.cmd, data))
@@ -116,7 +121,10 @@ impl Changes {
             "AddDevice" | "UpdateDevice" => {
                 let EntryData { uid, token, device_flag, device_level, .. } = data;
                 self.users.insert(uid.clone());
-                self.devices.insert((uid.clone(), device_flag), Device { uid, token, device_flag, device_level, ..Device::default() });
+                self.devices.insert(
+                    (uid.clone(), device_flag),
+                    Device { uid, token, device_flag, device_level, ..Device::default() },
+                );
             }
             "AddChannelInfo" | "UpdateChannelInfo" => {
                 let EntryData { large, send_ban, allow_stranger, .. } = data;
@@ -140,7 +148,9 @@ impl Changes {
                 };
             }
             "AppendMessageEvent" => drop(self.streams.insert((channel, data.client_msg_no))),
-            "UpdateConversationDeletedAtMsgSeq" => drop(self.deleted_seqs.insert((data.uid, channel), data.deleted_seq)),
+            "UpdateConversationDeletedAtMsgSeq" => {
+                self.deleted_seqs.insert((data.uid, channel), data.deleted_seq);
+            }
             "AddOrUpdateUserConversations"
             | "DeleteConversation"
             | "DeleteConversations"
@@ -165,7 +175,12 @@ impl Changes {
     }
 
     fn count(&self) -> usize {
-        self.users.len() + self.devices.len() + self.channels.len() + self.flags.len() + self.deleted_seqs.len() + self.streams.len()
+        self.users.len()
+            + self.devices.len()
+            + self.channels.len()
+            + self.flags.len()
+            + self.deleted_seqs.len()
+            + self.streams.len()
     }
 }
 
@@ -175,7 +190,8 @@ impl Changes {
 pub(super) struct LogPositions {
     /// Index of the last log entry, by slot.
     pub(super) slots: BTreeMap<u32, u64>,
-    /// Hash of the last entry of the longest log. If that entry is different in a later run, the address now belongs to another server.
+    /// Hash of the last entry of the longest log. If that entry is different in a later run, the address now belongs to
+    /// another server.
     #[serde(rename = "seal")]
     pub(super) checksum: u64,
     /// Time of these positions, by the clock of the old server. Unit: ms since 1970.
@@ -196,18 +212,28 @@ impl ImportRun {
         let slots = self.fetch_slots().await?;
         let last_indexes: BTreeMap<u32, u64> = slots.iter().map(|slot| (slot.id, slot.log_index)).collect();
         let checksum = self.log_checksum(&slots, &last_indexes).await?;
-        Ok((slots, checksum.map_or_else(LogPositions::default, |checksum| LogPositions { slots: last_indexes, checksum, at_ms })))
+        Ok((
+            slots,
+            checksum.map_or_else(LogPositions::default, |checksum| LogPositions {
+                slots: last_indexes,
+                checksum,
+                at_ms,
+            }),
+        ))
     }
 
     /// Reads all slots in the order of their ids, which count from 0. Empty: the old server does not return them.
     ///
-    /// COMPAT: a node of a cluster sometimes leaves out the slots of another node. So the request is repeated until a response adds no new slot.
+    /// COMPAT: a node of a cluster sometimes leaves out the slots of another node. So the request is repeated until a
+    /// response adds no new slot.
     async fn fetch_slots(&self) -> Result<Vec<Slot>, ImportError> {
         let mut slots: BTreeMap<u32, Slot> = BTreeMap::new();
         for _ in 0..SLOT_FETCH_ATTEMPTS {
             let page = match self.source.get::<ListPage<Slot>>(&["cluster", "allslot"], &[]).await {
                 Ok(page) => page,
-                Err(SourceError::NotFound(_) | SourceError::Refused { .. } | SourceError::UnexpectedFormat(..)) => break,
+                Err(SourceError::NotFound(_) | SourceError::Refused { .. } | SourceError::UnexpectedFormat(..)) => {
+                    break;
+                }
                 Err(err) => return Err(err.into()),
             };
             let len_before = slots.len();
@@ -222,9 +248,14 @@ impl ImportRun {
     }
 
     /// Hashes the log entry at the highest index in `last_indexes`. `None`: the entry cannot be read.
-    async fn log_checksum(&self, slots: &[Slot], last_indexes: &BTreeMap<u32, u64>) -> Result<Option<u64>, ImportError> {
+    async fn log_checksum(
+        &self,
+        slots: &[Slot],
+        last_indexes: &BTreeMap<u32, u64>,
+    ) -> Result<Option<u64>, ImportError> {
         let longest = slots.iter().max_by_key(|slot| (last_indexes.get(&slot.id).copied().unwrap_or(0), slot.id));
-        let Some((slot, index)) = longest.and_then(|slot| Some((slot, *last_indexes.get(&slot.id)?))).filter(|(_, index)| *index > 0)
+        let Some((slot, index)) =
+            longest.and_then(|slot| Some((slot, *last_indexes.get(&slot.id)?))).filter(|(_, index)| *index > 0)
         else {
             return Ok(None);
         };
@@ -235,18 +266,22 @@ impl ImportRun {
 
     /// Reads the entries after an index, in ascending order. `None`: they cannot be read.
     ///
-    /// COMPAT: the original does not accept index 0 as a position. So the first entry is read separately, by asking for the entry before index 2.
+    /// COMPAT: the original does not accept index 0 as a position. So the first entry is read separately, by asking for
+    /// the entry before index 2.
     async fn fetch_entries(&self, slot: &Slot, after: u64, limit: usize) -> Result<Option<Vec<LogEntry>>, ImportError> {
         let (direction, anchor, limit) = if after == 0 { ("next", 2, 1) } else { ("pre", after, limit) };
-        let [id, leader, anchor, limit] = [slot.id.to_string(), slot.leader_id.to_string(), anchor.to_string(), limit.to_string()];
-        let query = [("log_type", "2"), ("slot", &*id), ("node_id", &*leader), (direction, &*anchor), ("limit", &*limit)];
+        let [id, leader, anchor, limit] =
+            [slot.id.to_string(), slot.leader_id.to_string(), anchor.to_string(), limit.to_string()];
+        let query =
+            [("log_type", "2"), ("slot", &*id), ("node_id", &*leader), (direction, &*anchor), ("limit", &*limit)];
         match self.source.get::<LogPage>(&["cluster", "logs"], &query).await {
             Ok(LogPage { logs }) => {
                 let mut entries = logs.unwrap_or_default();
                 let is_empty = entries.is_empty();
                 entries.retain(|entry| entry.index > after);
                 entries.sort_unstable_by_key(|entry| entry.index);
-                // A response that has only entries which were not requested might repeat forever, so the log counts as unreadable.
+                // A response that has only entries which were not requested might repeat forever, so the log counts as
+                // unreadable.
                 Ok(Some(entries).filter(|entries| is_empty || !entries.is_empty()))
             }
             // COMPAT: if the original cannot read one of the entries, its whole response is an error.
@@ -256,7 +291,11 @@ impl ImportRun {
     }
 
     /// Collects the changes since these positions. `None`: there are too many changes, or the logs cannot be used.
-    pub(super) async fn changes_since(&self, slots: &[Slot], since: &LogPositions) -> Result<Option<Changes>, ImportError> {
+    pub(super) async fn changes_since(
+        &self,
+        slots: &[Slot],
+        since: &LogPositions,
+    ) -> Result<Option<Changes>, ImportError> {
         let is_known = |id: &u32| slots.iter().any(|slot| slot.id == *id);
         if since.slots.is_empty()
             || !since.slots.keys().all(is_known)
@@ -279,8 +318,8 @@ impl ImportRun {
         Ok(Some(changes))
     }
 
-    /// Finds the channels that ever had a user on the deny or allow list, and returns their hashes ([`ImportRun::channel_hash`]). `None`: the logs cannot be
-    /// read.
+    /// Finds the channels that ever had a user on the deny or allow list, and returns their hashes
+    /// ([`ImportRun::channel_hash`]). `None`: the logs cannot be read.
     pub(super) async fn channels_with_lists(&self, slots: &[Slot]) -> Result<Option<HashSet<u64>>, ImportError> {
         let mut hashes = HashSet::new();
         for slot in slots {
@@ -301,12 +340,18 @@ impl ImportRun {
         hash_payload(format!("{kind}\n{id}").as_bytes())
     }
 
-    /// Reads the next entries in the log of a slot, in ascending order. Empty: there are no more, or they cannot be read.
+    /// Reads the next entries in the log of a slot, in ascending order. Empty: there are no more, or they cannot be
+    /// read.
     pub(super) async fn next_entries(&self, slot: &Slot, after: u64) -> Result<Vec<LogEntry>, ImportError> {
-        Ok(if after < slot.log_index { self.fetch_entries(slot, after, IMPORT_PAGE_SIZE).await?.unwrap_or_default() } else { Vec::new() })
+        Ok(if after < slot.log_index {
+            self.fetch_entries(slot, after, IMPORT_PAGE_SIZE).await?.unwrap_or_default()
+        } else {
+            Vec::new()
+        })
     }
 
-    /// Reads the next changes in the log of a slot, and the index of the last entry. `None`: there are no more, or they cannot be read.
+    /// Reads the next changes in the log of a slot, and the index of the last entry. `None`: there are no more, or they
+    /// cannot be read.
     pub(super) async fn next_changes(&self, slot: &Slot, after: u64) -> Result<Option<(Changes, u64)>, ImportError> {
         let entries = self.next_entries(slot, after).await?;
         let Some(last) = entries.last().map(|entry| entry.index) else { return Ok(None) };
@@ -325,8 +370,9 @@ mod tests {
 
     fn changes(entries: &[(&str, &str)]) -> (Changes, bool) {
         let mut changes = Changes::default();
-        let all_known =
-            entries.iter().all(|(cmd, data)| changes.add_entry(&LogEntry { index: 1, cmd: (*cmd).to_owned(), data: (*data).to_owned() }));
+        let all_known = entries.iter().all(|(cmd, data)| {
+            changes.add_entry(&LogEntry { index: 1, cmd: (*cmd).to_owned(), data: (*data).to_owned() })
+        });
         (changes, all_known)
     }
 
@@ -339,7 +385,10 @@ mod tests {
             ("CMDUpdateChannelInfo", r#"{"channel_id":"cat","channel_type":1,"send_ban":true}"#),
             ("CMDAddOrUpdateConversations", r#"[{"uid":"dan"},{"uid":"eve"}]"#),
             ("CMDBatchUpdateConversation", r#"[{"uids":{"fay":7},"channel_id":"g","channel_type":2}]"#),
-            ("CMDUpdateConversationDeletedAtMsgSeq", r#"{"uid":"ann","channelId":"g","channelType":2,"deletedAtMsgSeq":9}"#),
+            (
+                "CMDUpdateConversationDeletedAtMsgSeq",
+                r#"{"uid":"ann","channelId":"g","channelType":2,"deletedAtMsgSeq":9}"#,
+            ),
             ("CMDSystemUIDsAdd", r#"["robot"]"#),
         ]);
         assert!(all_known);

@@ -1,5 +1,5 @@
-//! First check of an address: is it the HTTP API of an original WuKongIM server, and can it be read? The operator waits for the result, and an error
-//! tells them what to do.
+//! First check of an address: is it the HTTP API of an original WuKongIM server, and can it be read? The operator waits
+//! for the result, and an error tells them what to do.
 
 use reqwest::Url;
 use serde::Deserialize;
@@ -37,25 +37,33 @@ pub(super) async fn probe(source: &Source, url: &Url, local_node: NodeId) -> Res
     let nodes = match source.get::<ListPage<Node>>(&["cluster", "nodes"], &[]).await {
         Ok(nodes) if !nodes.data.is_empty() => nodes.data,
         Ok(_) => return Err((Exit::Usage, format!("{display_url} names no nodes: {}", hint(url)))),
-        // The old server's web console has this route too, and also answers 401. Only the console serves `/metrics` as plain text without a password,
-        // so that route tells them apart.
+        // The old server's web console has this route too, and also answers 401. Only the console serves `/metrics` as
+        // plain text without a password, so that route tells them apart.
         Err(SourceError::Unauthorized) => match source.get::<Value>(&["metrics"], &[]).await {
             Err(SourceError::UnexpectedFormat(..)) => return Err(manager_port_error(url)),
             _ => {
-                let text = "the old server wants its `managerToken`, which is missing or wrong: give it with --token or in WK_IMPORT_TOKEN";
+                let text = "the old server wants its `managerToken`, which is missing or wrong: give it with --token \
+                    or in WK_IMPORT_TOKEN";
                 return Err((Exit::Denied, text.to_owned()));
             }
         },
         Err(err @ SourceError::Moved(_)) => return Err((Exit::Usage, err.to_string())),
         Err(SourceError::Unresponsive(text)) => {
-            return Err((Exit::Unreachable, format!("{display_url} does not answer as an HTTP API ({text}): {}", hint(url))));
+            return Err((
+                Exit::Unreachable,
+                format!("{display_url} does not answer as an HTTP API ({text}): {}", hint(url)),
+            ));
         }
-        Err(err) => return Err((Exit::Usage, format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", hint(url)))),
+        Err(err) => {
+            return Err((Exit::Usage, format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", hint(url))));
+        }
     };
     match source.get::<Option<Vec<String>>>(&["user", "systemuids"], &[]).await {
         Ok(_) => {}
         Err(SourceError::NotFound(_)) => return Err(manager_port_error(url)),
-        Err(err) => return Err((Exit::Usage, format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", hint(url)))),
+        Err(err) => {
+            return Err((Exit::Usage, format!("{display_url} is not an original WuKongIM 2.2 ({err}): {}", hint(url))));
+        }
     }
     let version = source.get::<Varz>(&["varz"], &[]).await.unwrap_or_default().version;
     if version.starts_with("0.") || version == env!("CARGO_PKG_VERSION") {
@@ -75,7 +83,8 @@ pub(super) async fn probe(source: &Source, url: &Url, local_node: NodeId) -> Res
 fn manager_port_error(url: &Url) -> (Exit, String) {
     let (host, display_url) = (url.host_str().unwrap_or("old-server"), redact_url(url.as_str()));
     let text = format!(
-        "{display_url} has the pages for operators; an import reads the HTTP API, usually on port 5001: wkctl import http://{host}:5001"
+        "{display_url} has the pages for operators; an import reads the HTTP API, usually on port 5001: wkctl import \
+         http://{host}:5001"
     );
     (Exit::Usage, text)
 }
@@ -85,12 +94,16 @@ fn collect_warnings(ids: &[u64], local_node: NodeId, clock_skew_ms: i64) -> Vec<
     if ids.contains(&local_node.0.into()) {
         let free_id = (1..=NODE_ID_MAX).find(|id| !ids.contains(id)).unwrap_or(NODE_ID_MAX);
         warnings.push(format!(
-            "both servers have cluster.nodeId {}: messages of the same millisecond could get the same id; {free_id} is free, for a node that has no data yet",
+            "both servers have cluster.nodeId {}: messages of the same millisecond could get the same id; {free_id} is \
+             free, for a node that has no data yet",
             local_node.0
         ));
     }
     if clock_skew_ms > CLOCK_SKEW_MS_MAX {
-        warnings.push(format!("the clock of the old server is {} s ahead of this one: set both by NTP", clock_skew_ms / 1000));
+        warnings.push(format!(
+            "the clock of the old server is {} s ahead of this one: set both by NTP",
+            clock_skew_ms / 1000
+        ));
     }
     warnings
 }

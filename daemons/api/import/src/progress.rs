@@ -11,7 +11,8 @@ use wk_types::hash::hash_payload;
 
 /// Maximum number of examples for each kind of data that is left out.
 const EXAMPLES_MAX: usize = 5;
-/// Maximum number of skipped objects that are remembered in order to count each only once. Further objects may be counted repeatedly.
+/// Maximum number of skipped objects that are remembered in order to count each only once. Further objects may be
+/// counted repeatedly.
 const SKIPPED_TRACKED_MAX: usize = 100_000;
 
 /// Kinds of imported data, in the order in which `wkctl import` lists them.
@@ -84,7 +85,10 @@ impl Progress {
 
     /// Replaces all numbers.
     pub(super) fn replace(&self, state: ImportState) {
-        let hashes = state.left.iter().flat_map(|skipped| skipped.examples.iter().map(|example| skip_hash(&skipped.why, example)));
+        let hashes = state
+            .left
+            .iter()
+            .flat_map(|skipped| skipped.examples.iter().map(|example| skip_hash(&skipped.why, example)));
         self.skipped.lock().extend(hashes);
         *self.state.lock() = state;
     }
@@ -93,7 +97,8 @@ impl Progress {
         self.state.lock().clone()
     }
 
-    /// Starts a phase with `total` items (0: not known). Phases only move forward: when the final check repeats earlier work, the phase stays `Check`.
+    /// Starts a phase with `total` items (0: not known). Phases only move forward: when the final check repeats earlier
+    /// work, the phase stays `Check`.
     pub(super) fn begin_phase(&self, phase: ImportPhase, total: u64) {
         let mut state = self.state.lock();
         if phase > state.phase() {
@@ -134,8 +139,10 @@ impl Progress {
     fn update_row(&self, category: Category, change: impl FnOnce(&mut ImportRow)) {
         let mut state = self.state.lock();
         if state.rows.is_empty() {
-            state.rows =
-                Category::ALL.into_iter().map(|category| ImportRow { what: category.name().to_owned(), ..ImportRow::default() }).collect();
+            state.rows = Category::ALL
+                .into_iter()
+                .map(|category| ImportRow { what: category.name().to_owned(), ..ImportRow::default() })
+                .collect();
         }
         if let Some(row) = state.rows.iter_mut().find(|row| row.what == category.name()) {
             change(row);

@@ -1,5 +1,5 @@
-//! Responses of the old server's HTTP routes, with the fields that an import needs. Go writes an empty list as null, and later releases may add
-//! fields.
+//! Responses of the old server's HTTP routes, with the fields that an import needs. Go writes an empty list as null,
+//! and later releases may add fields.
 
 use serde::{Deserialize, Deserializer};
 
@@ -149,7 +149,8 @@ pub(super) struct MessageSyncResponse {
     pub(super) messages: Vec<Message>,
 }
 
-/// Message of `POST /channel/messagesync` or of `GET /cluster/messages`. The second route returns neither flags nor settings.
+/// Message of `POST /channel/messagesync` or of `GET /cluster/messages`. The second route returns neither flags nor
+/// settings.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Message {
@@ -260,7 +261,10 @@ mod tests {
     fn message_id_decodes_from_number_or_string() {
         let synced = r#"{"header":{"red_dot":1},"message_id":2134583384343687168,"message_seq":3,"payload":null,"event_meta":null}"#;
         let message: Message = serde_json::from_str(synced).unwrap();
-        assert_eq!((message.message_id, message.header.red_dot, message.payload.as_str()), (2_134_583_384_343_687_168, 1, ""));
+        assert_eq!(
+            (message.message_id, message.header.red_dot, message.payload.as_str()),
+            (2_134_583_384_343_687_168, 1, "")
+        );
         let listed: Message = serde_json::from_str(r#"{"message_id":"2134583384343687168","is_stream":1}"#).unwrap();
         assert_eq!((listed.message_id, listed.is_stream), (2_134_583_384_343_687_168, 1));
     }

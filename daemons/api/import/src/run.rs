@@ -1,7 +1,7 @@
 //! Executes the steps of an import run in order, and saves the position, so that the run continues after a restart.
 //!
-//! Each step reads one list of the old server, newest entries first, and can be repeated. Conversations are imported before member lists and
-//! messages. Otherwise this node could create conversations in which all messages are read.
+//! Each step reads one list of the old server, newest entries first, and can be repeated. Conversations are imported
+//! before member lists and messages. Otherwise this node could create conversations in which all messages are read.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -47,12 +47,14 @@ impl ImportError {
     pub(super) fn exit_code(&self) -> Exit {
         match self {
             Self::Source(SourceError::Unauthorized) => Exit::Denied,
-            Self::Source(SourceError::Unresponsive(_)) | Self::Target(TargetError::Unresponsive(_) | TargetError::Worker(_)) => {
-                Exit::Unreachable
-            }
-            Self::Source(SourceError::NotFound(_) | SourceError::Moved(_) | SourceError::UnexpectedFormat(..) | SourceError::Client(_)) => {
-                Exit::Usage
-            }
+            Self::Source(SourceError::Unresponsive(_))
+            | Self::Target(TargetError::Unresponsive(_) | TargetError::Worker(_)) => Exit::Unreachable,
+            Self::Source(
+                SourceError::NotFound(_)
+                | SourceError::Moved(_)
+                | SourceError::UnexpectedFormat(..)
+                | SourceError::Client(_),
+            ) => Exit::Usage,
             Self::Target(TargetError::UpgradePending) => Exit::Temporary,
             Self::Source(_) | Self::Target(_) | Self::Io(_) => Exit::Incomplete,
         }
@@ -63,12 +65,15 @@ impl ImportError {
         let causes = std::iter::successors(std::error::Error::source(self), |err| err.source());
         let text = causes.fold(self.to_string(), |text, cause| format!("{text}: {cause}"));
         match self {
-            Self::Source(SourceError::Unauthorized) => format!("{text}: give its `managerToken` with --token or in WK_IMPORT_TOKEN"),
+            Self::Source(SourceError::Unauthorized) => {
+                format!("{text}: give its `managerToken` with --token or in WK_IMPORT_TOKEN")
+            }
             Self::Source(SourceError::NotFound(_) | SourceError::UnexpectedFormat(..)) => {
                 format!("{text}; an import reads an original WuKongIM of the releases 2.2")
             }
             _ => format!(
-                "{text}; run the same command again to continue. Until then, incomplete channels accept no new messages: `wkctl import --stop` opens them"
+                "{text}; run the same command again to continue. Until then, incomplete channels accept no new \
+                 messages: `wkctl import --stop` opens them"
             ),
         }
     }
@@ -77,7 +82,8 @@ impl ImportError {
 /// A step of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Blocks writes to channels that still lack messages. Covers the channels whose leader is the given node of the old cluster.
+    /// Blocks writes to channels that still lack messages. Covers the channels whose leader is the given node of the
+    /// old cluster.
     ClaimLogs(u64),
     Users,
     Devices,
@@ -136,14 +142,16 @@ pub(super) struct ImportRun {
     pub(super) visited: Mutex<HashSet<u64>>,
     /// Channels and users whose deny and allow lists have to be requested; `None`: all of them.
     pub(super) list_channels: Mutex<Option<HashSet<u64>>>,
-    /// Member lists that cannot be requested by id. All of them are rebuilt from the old server's logs when the first one is needed.
+    /// Member lists that cannot be requested by id. All of them are rebuilt from the old server's logs when the first
+    /// one is needed.
     pub(super) replayed_lists: tokio::sync::Mutex<Option<Option<ReplayedLists>>>,
     /// Time that the old server needs to return the conversations of one user.
     pub(super) time_per_user: Mutex<Duration>,
 }
 
 impl ImportRun {
-    /// Imports only the changes since the last run if they are known, else everything. An interrupted run continues where it stopped.
+    /// Imports only the changes since the last run if they are known, else everything. An interrupted run continues
+    /// where it stopped.
     pub(super) async fn execute(&self) -> Result<(), ImportError> {
         if self.is_dry_run {
             return self.run_steps(&[]).await;
@@ -207,7 +215,8 @@ impl ImportRun {
                 let total = if matches!(step, Step::Messages(_)) { self.checkpoint.lock().missing_messages } else { 0 };
                 self.progress.begin_phase(step.phase(), total);
             }
-            let position = if cursor_created_at == 0 { ListPosition::default() } else { ListPosition::after(cursor_created_at) };
+            let position =
+                if cursor_created_at == 0 { ListPosition::default() } else { ListPosition::after(cursor_created_at) };
             match step {
                 Step::ClaimLogs(node) => self.claim_logs(node, position).await?,
                 Step::Users => self.import_users(position).await?,
@@ -254,10 +263,14 @@ impl ImportRun {
 
     /// Estimated duration of the import, for the operator.
     pub(super) fn estimate_duration(&self) -> String {
-        let [users, channels, messages] =
-            [Category::Users, Category::Channels, Category::Messages].map(|category| self.progress.found_count(category));
-        let seconds = self.time_per_user.lock().as_secs_f64() * (users + channels) as f64 + messages as f64 / MESSAGES_PER_SECOND;
-        format!("an import takes about {}", if seconds < 90.0 { "a minute".to_owned() } else { format!("{:.0} minutes", seconds / 60.0) })
+        let [users, channels, messages] = [Category::Users, Category::Channels, Category::Messages]
+            .map(|category| self.progress.found_count(category));
+        let seconds =
+            self.time_per_user.lock().as_secs_f64() * (users + channels) as f64 + messages as f64 / MESSAGES_PER_SECOND;
+        format!(
+            "an import takes about {}",
+            if seconds < 90.0 { "a minute".to_owned() } else { format!("{:.0} minutes", seconds / 60.0) }
+        )
     }
 
     /// Whether this process handles the object for the first time.
@@ -267,7 +280,11 @@ impl ImportRun {
 }
 
 /// Runs `work` for all items, at most `concurrency` in parallel, until one fails.
-pub(super) async fn try_for_each<T, F>(items: Vec<T>, concurrency: usize, work: impl Fn(T) -> F) -> Result<(), ImportError>
+pub(super) async fn try_for_each<T, F>(
+    items: Vec<T>,
+    concurrency: usize,
+    work: impl Fn(T) -> F,
+) -> Result<(), ImportError>
 where
     F: Future<Output = Result<(), ImportError>>,
 {

@@ -133,8 +133,11 @@ impl ImportService {
                 return self.spawn_run(checkpoint, progress);
             }
             Some(checkpoint) => {
-                *self.0.current.lock() =
-                    CurrentRun { progress: Progress::from_state(checkpoint.state), address: checkpoint.address, stop: None }
+                *self.0.current.lock() = CurrentRun {
+                    progress: Progress::from_state(checkpoint.state),
+                    address: checkpoint.address,
+                    stop: None,
+                }
             }
             None => {}
         }
@@ -165,7 +168,8 @@ impl ImportService {
 
     fn spawn_run(&self, checkpoint: Checkpoint, progress: Progress) {
         let (shared, stop) = (Arc::clone(&self.0), self.0.stop.child_token());
-        *self.0.current.lock() = CurrentRun { progress: progress.clone(), address: checkpoint.address.clone(), stop: Some(stop.clone()) };
+        *self.0.current.lock() =
+            CurrentRun { progress: progress.clone(), address: checkpoint.address.clone(), stop: Some(stop.clone()) };
         self.0.clear_notice();
         let pool = self.0.deps.pool.clone();
         let work = async move {
@@ -199,13 +203,18 @@ impl ImportService {
 fn closed_channels_notice(channels: &[String]) -> Option<String> {
     let more = if channels.len() > CLOSED_LISTED_MAX { " and others" } else { "" };
     let listed = channels.iter().take(CLOSED_LISTED_MAX).map(String::as_str).collect::<Vec<_>>().join(", ");
-    (!channels.is_empty())
-        .then(|| format!("an import has left channels closed for writing: {listed}{more}. `wkctl import --stop` opens them"))
+    (!channels.is_empty()).then(|| {
+        format!("an import has left channels closed for writing: {listed}{more}. `wkctl import --stop` opens them")
+    })
 }
 
 /// Exit code of a run that was completed.
 fn final_exit_code(state: &pb::ImportState) -> Exit {
-    if state.left.iter().any(|skipped| super::verify::MISMATCH_REASONS.contains(&&*skipped.why)) { Exit::Incomplete } else { Exit::Success }
+    if state.left.iter().any(|skipped| super::verify::MISMATCH_REASONS.contains(&&*skipped.why)) {
+        Exit::Incomplete
+    } else {
+        Exit::Success
+    }
 }
 
 impl Shared {
@@ -215,7 +224,8 @@ impl Shared {
         (self.deps.set_notice)(None);
     }
 
-    /// Returns the final text for the operator, which may be empty. `None`: the previous process has already ended the run and saved the result.
+    /// Returns the final text for the operator, which may be empty. `None`: the previous process has already ended the
+    /// run and saved the result.
     async fn run(&self, checkpoint: Checkpoint, progress: &Progress) -> Result<Option<String>, ImportError> {
         let lock = Arc::new(self.acquire_lock(progress).await?);
         let (fingerprints, stored) = {
@@ -230,7 +240,11 @@ impl Shared {
             return Ok(None);
         }
         let url = address::parse(&checkpoint.address).map_err(io::Error::other)?;
-        let concurrency = if checkpoint.concurrency == 0 { IMPORT_CONCURRENCY } else { checkpoint.concurrency.min(IMPORT_CONCURRENCY_MAX) };
+        let concurrency = if checkpoint.concurrency == 0 {
+            IMPORT_CONCURRENCY
+        } else {
+            checkpoint.concurrency.min(IMPORT_CONCURRENCY_MAX)
+        };
         let run = ImportRun {
             source: Source::new(url, Secret::new(&*checkpoint.token), concurrency, progress.clone())?,
             target: Target::new(self.deps.cluster.clone(), self.deps.owners.clone(), progress.clone()),
@@ -287,10 +301,12 @@ impl Shared {
     async fn prepare_run(&self, request: pb::StartImportRequest) -> Result<Checkpoint, (Exit, String)> {
         let url = address::parse(&request.address).map_err(|text| (Exit::Usage, text))?;
         let token = Secret::new(request.token.trim());
-        let source = Source::new(url.clone(), token, 1, Progress::default()).map_err(|err| (Exit::Usage, err.to_string()))?;
+        let source =
+            Source::new(url.clone(), token, 1, Progress::default()).map_err(|err| (Exit::Usage, err.to_string()))?;
         let mut probed = probe(&source.with_retry_timeout(IMPORT_PROBE_TIMEOUT), &url, self.deps.node_id).await?;
         if self.deps.retention != Retention::default() {
-            let text = "`retention` of this server also applies to old messages: those over a limit are deleted after the import";
+            let text = "`retention` of this server also applies to old messages: those over a limit are deleted after \
+                the import";
             probed.warnings.push(text.to_owned());
         }
         probed.warnings.extend(self.deps.advice.clone());
@@ -329,7 +345,8 @@ impl Import for ImportService {
         };
         if let Some((progress, address, _)) = self.active_run() {
             let state = progress.state();
-            let is_same = address::parse(&request.address).is_ok_and(|url| url.as_str() == address) && state.dry_run == request.dry_run;
+            let is_same = address::parse(&request.address).is_ok_and(|url| url.as_str() == address)
+                && state.dry_run == request.dry_run;
             if !is_same {
                 let text = format!("an import from {} is running: `wkctl import --stop` ends it", state.address);
                 return refused((Exit::Temporary, text));
@@ -344,7 +361,8 @@ impl Import for ImportService {
         if !checkpoint.state.dry_run {
             // Once this is written, the run continues after any crash.
             let (folder, checkpoint) = (self.0.folder.clone(), checkpoint.clone());
-            let task = tokio::task::spawn_blocking(move || folder.create().and_then(|()| folder.write(&checkpoint))).await;
+            let task =
+                tokio::task::spawn_blocking(move || folder.create().and_then(|()| folder.write(&checkpoint))).await;
             if let Err(err) = task.unwrap_or_else(|err| Err(io::Error::other(err))) {
                 return refused((Exit::Incomplete, format!("{}: {err}", self.0.folder.path().display())));
             }
@@ -371,7 +389,9 @@ impl Import for ImportService {
         }
         let progress = self.0.current.lock().progress.clone();
         let target = Target::new(self.0.deps.cluster.clone(), self.0.deps.owners.clone(), progress.clone());
-        let to_status = |err: &dyn std::error::Error| with_code(Code::NotReady, format!("channels may still be closed for writing: {err}"));
+        let to_status = |err: &dyn std::error::Error| {
+            with_code(Code::NotReady, format!("channels may still be closed for writing: {err}"))
+        };
         let opened = target.open_all().await.map_err(|err| to_status(&err))?;
         target.invalidate_caches().await.map_err(|err| to_status(&err))?;
         self.0.clear_notice();
@@ -394,7 +414,8 @@ mod tests {
 
     #[test]
     fn notice_lists_closed_channels_and_the_remedy() {
-        let notice = |channels: &[&str]| closed_channels_notice(&channels.iter().map(ToString::to_string).collect::<Vec<_>>());
+        let notice =
+            |channels: &[&str]| closed_channels_notice(&channels.iter().map(ToString::to_string).collect::<Vec<_>>());
         assert_eq!(notice(&[]), None);
         assert!(notice(&["a", "b"]).is_some_and(|text| text.contains(": a, b. `wkctl import --stop`")));
         assert!(notice(&["a", "b", "c", "d"]).is_some_and(|text| text.contains(": a, b, c and others.")));
@@ -424,13 +445,20 @@ mod tests {
         let folder = service.0.folder.clone();
         folder.create().unwrap();
         let previous_lock = folder.lock().unwrap();
-        let unfinished = Checkpoint { state: pb::ImportState { run: 7, ..pb::ImportState::default() }, ..Checkpoint::default() };
+        let unfinished =
+            Checkpoint { state: pb::ImportState { run: 7, ..pb::ImportState::default() }, ..Checkpoint::default() };
         folder.write(&unfinished).unwrap();
         service.resume();
         service.resume();
         assert_eq!(service.0.tasks.len(), 1);
-        let end = Some(pb::ImportEnd { code: Exit::Unreachable.code().into(), text: "the old server is silent".to_owned() });
-        folder.write(&Checkpoint { state: pb::ImportState { end: end.clone(), ..unfinished.state.clone() }, ..unfinished }).unwrap();
+        let end =
+            Some(pb::ImportEnd { code: Exit::Unreachable.code().into(), text: "the old server is silent".to_owned() });
+        folder
+            .write(&Checkpoint {
+                state: pb::ImportState { end: end.clone(), ..unfinished.state.clone() },
+                ..unfinished
+            })
+            .unwrap();
         drop(previous_lock);
         service.0.tasks.close();
         service.0.tasks.wait().await;

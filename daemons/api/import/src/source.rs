@@ -1,5 +1,5 @@
-//! Requests to the old server. A failed request is retried, and each failure lowers the number of parallel requests. If the server does not answer
-//! for [`IMPORT_RETRY_TIMEOUT`], the run ends.
+//! Requests to the old server. A failed request is retried, and each failure lowers the number of parallel requests. If
+//! the server does not answer for [`IMPORT_RETRY_TIMEOUT`], the run ends.
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ use super::concurrency::AdaptiveLimiter;
 use super::progress::Progress;
 use super::responses::{ListEntry, ListPage};
 use crate::limits::{
-    IMPORT_ATTEMPTS_MAX, IMPORT_BACKOFF_MAX, IMPORT_BACKOFF_MIN, IMPORT_PAGE_SIZE, IMPORT_REQUEST_TIMEOUT, IMPORT_RESPONSE_BYTES_MAX,
-    IMPORT_RETRY_TIMEOUT,
+    IMPORT_ATTEMPTS_MAX, IMPORT_BACKOFF_MAX, IMPORT_BACKOFF_MIN, IMPORT_PAGE_SIZE, IMPORT_REQUEST_TIMEOUT,
+    IMPORT_RESPONSE_BYTES_MAX, IMPORT_RETRY_TIMEOUT,
 };
 
 /// Failed request to the old server.
@@ -40,7 +40,8 @@ pub(super) enum SourceError {
     #[error("the old server has moved: wkctl import {0}")]
     Moved(String),
     /// The server always answers this request with an error, but it answers others.
-    #[error("the old server answers {request} with {status}{colon}{text}", colon = if text.is_empty() { "" } else { ": " })]
+    #[error("the old server answers {request} with {status}{colon}{text}",
+        colon = if text.is_empty() { "" } else { ": " })]
     Refused {
         /// Method and path.
         request: String,
@@ -59,7 +60,9 @@ pub(super) enum SourceError {
     #[error("the answer to {0} is not that of an original 2.2: {1}")]
     UnexpectedFormat(String, serde_json::Error),
     /// The HTTP client cannot be created.
-    #[error("no HTTP client; an address with https needs the CA certificates of the system (Debian package ca-certificates)")]
+    #[error(
+        "no HTTP client; an address with https needs the CA certificates of the system (Debian package ca-certificates)"
+    )]
     Client(#[source] reqwest::Error),
 }
 
@@ -146,7 +149,11 @@ impl Source {
     }
 
     /// `GET`. The parts of the path are encoded.
-    pub(super) async fn get<T: DeserializeOwned + Send + 'static>(&self, path: &[&str], query: &[(&str, &str)]) -> Result<T, SourceError> {
+    pub(super) async fn get<T: DeserializeOwned + Send + 'static>(
+        &self,
+        path: &[&str],
+        query: &[(&str, &str)],
+    ) -> Result<T, SourceError> {
         self.send_with_retries(&self.build_request(Method::GET, path, query)).await
     }
 
@@ -157,7 +164,12 @@ impl Source {
         body: &Value,
         bytes_max: usize,
     ) -> Result<T, SourceError> {
-        self.send_with_retries(&SourceRequest { body: body.to_string(), bytes_max, ..self.build_request(Method::POST, path, &[]) }).await
+        self.send_with_retries(&SourceRequest {
+            body: body.to_string(),
+            bytes_max,
+            ..self.build_request(Method::POST, path, &[])
+        })
+        .await
     }
 
     fn build_request(&self, method: Method, path: &[&str], query: &[(&str, &str)]) -> SourceRequest {
@@ -172,7 +184,10 @@ impl Source {
     }
 
     /// Retries a request until it succeeds, fails permanently, or the server is silent for too long.
-    async fn send_with_retries<T: DeserializeOwned + Send + 'static>(&self, request: &SourceRequest) -> Result<T, SourceError> {
+    async fn send_with_retries<T: DeserializeOwned + Send + 'static>(
+        &self,
+        request: &SourceRequest,
+    ) -> Result<T, SourceError> {
         let started = Instant::now();
         let mut backoff = IMPORT_BACKOFF_MIN;
         let mut failures = 0;
@@ -182,7 +197,9 @@ impl Source {
                 AttemptResult::Success(bytes) => {
                     permit.record_success();
                     self.progress.set_problem(String::new());
-                    return parse_json(bytes).await.map_err(|err| SourceError::UnexpectedFormat(request.describe(), err));
+                    return parse_json(bytes)
+                        .await
+                        .map_err(|err| SourceError::UnexpectedFormat(request.describe(), err));
                 }
                 AttemptResult::Failed(err) => return Err(err),
                 AttemptResult::Retry(status, text) => (status, text),
@@ -209,7 +226,10 @@ impl Source {
 
     /// Whether the old server answers a request that cannot fail on a healthy server.
     async fn is_healthy(&self) -> bool {
-        !matches!(self.attempt(&self.build_request(Method::GET, &["cluster", "allslot"], &[])).await, AttemptResult::Retry(..))
+        !matches!(
+            self.attempt(&self.build_request(Method::GET, &["cluster", "allslot"], &[])).await,
+            AttemptResult::Retry(..)
+        )
     }
 
     async fn attempt(&self, source_request: &SourceRequest) -> AttemptResult {
@@ -241,16 +261,18 @@ impl Source {
             StatusCode::OK => {
                 *self.last_success.lock() = Instant::now();
                 let remote_time = date.and_then(|date| date.duration_since(std::time::UNIX_EPOCH).ok());
-                if let Some(remote_time) = remote_time.and_then(|remote_time| i64::try_from(remote_time.as_millis()).ok()) {
+                if let Some(remote_time) =
+                    remote_time.and_then(|remote_time| i64::try_from(remote_time.as_millis()).ok())
+                {
                     *self.clock_skew_ms.lock() = remote_time - wk_rpc::clock::unix_ms();
                 }
                 AttemptResult::Success(body)
             }
             StatusCode::UNAUTHORIZED => AttemptResult::Failed(SourceError::Unauthorized),
             StatusCode::NOT_FOUND => AttemptResult::Failed(SourceError::NotFound(source_request.describe())),
-            status if status.is_redirection() => {
-                AttemptResult::Failed(new_base.map_or_else(|| SourceError::NotFound(source_request.describe()), SourceError::Moved))
-            }
+            status if status.is_redirection() => AttemptResult::Failed(
+                new_base.map_or_else(|| SourceError::NotFound(source_request.describe()), SourceError::Moved),
+            ),
             // COMPAT: the original answers every failure with 400, also internal ones.
             _ => AttemptResult::Retry(status.as_u16(), error_text(&body)),
         }
@@ -264,7 +286,8 @@ impl Source {
         redact_url(location.as_str()).strip_suffix(route).map(str::to_owned)
     }
 
-    /// Reads the next page of a list that is sorted newest first. `None`: the list has ended. `position`: end of the previous page.
+    /// Reads the next page of a list that is sorted newest first. `None`: the list has ended. `position`: end of the
+    /// previous page.
     pub(super) async fn next_page<T: ListEntry + DeserializeOwned + Send + 'static>(
         &self,
         path: &[&str],
@@ -306,8 +329,8 @@ impl ListPosition {
         Self { created_at, is_boundary_done: true, ..Self::default() }
     }
 
-    /// Value for `offset_created_at`: the next page has only entries older than this; 0 for the first page. Entries with equal times may be split
-    /// over two pages, so the time of the last entry is included once more.
+    /// Value for `offset_created_at`: the next page has only entries older than this; 0 for the first page. Entries
+    /// with equal times may be split over two pages, so the time of the last entry is included once more.
     fn next_offset(&self) -> i64 {
         if self.created_at == 0 { 0 } else { self.created_at + i64::from(!self.is_boundary_done) }
     }
@@ -353,7 +376,10 @@ async fn parse_json<T: DeserializeOwned + Send + 'static>(bytes: Vec<u8>) -> Res
 
 /// Text of the last cause, which is the most precise: "Connection refused".
 fn root_cause(err: &reqwest::Error) -> String {
-    std::iter::successors(Some(err as &dyn std::error::Error), |err| err.source()).last().map(ToString::to_string).unwrap_or_default()
+    std::iter::successors(Some(err as &dyn std::error::Error), |err| err.source())
+        .last()
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }
 
 /// Error text of a response.
@@ -376,7 +402,13 @@ mod tests {
     use super::*;
 
     fn page(entries: &[(&str, i64)], more: u8) -> ListPage<User> {
-        ListPage { data: entries.iter().map(|(uid, created_at)| User { uid: (*uid).to_owned(), created_at: *created_at }).collect(), more }
+        ListPage {
+            data: entries
+                .iter()
+                .map(|(uid, created_at)| User { uid: (*uid).to_owned(), created_at: *created_at })
+                .collect(),
+            more,
+        }
     }
 
     fn uids(entries: Option<Vec<User>>) -> Vec<String> {
@@ -390,7 +422,9 @@ mod tests {
         assert_eq!((position.created_at, position.is_boundary_done), (7, false));
         assert_eq!(uids(position.advance(page(&[("b", 7), ("c", 7)], 1))), ["c"]);
         assert!(
-            position.advance(page(&[("b", 7), ("c", 7)], 1)).is_none() && position.is_boundary_done && !position.is_exhausted,
+            position.advance(page(&[("b", 7), ("c", 7)], 1)).is_none()
+                && position.is_boundary_done
+                && !position.is_exhausted,
             "the next request skips that time"
         );
         assert_eq!(uids(position.advance(page(&[("d", 5)], 0))), ["d"]);
@@ -423,7 +457,11 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let base = super::super::address::parse(&format!("http://{}/im", listener.local_addr().unwrap())).unwrap();
         let redirect = |uri: Uri| {
-            let location = if uri.path() == "/im/varz" { "/login".to_owned() } else { format!("https://127.0.0.1:1{}", uri.path()) };
+            let location = if uri.path() == "/im/varz" {
+                "/login".to_owned()
+            } else {
+                format!("https://127.0.0.1:1{}", uri.path())
+            };
             ready(Redirect::permanent(&location))
         };
         tokio::spawn(async move { axum::serve(listener, Router::new().fallback(redirect)).await });
@@ -444,8 +482,12 @@ mod tests {
         while let Some(users) = source.next_page::<User>(&["cluster", "users"], &mut position).await.unwrap() {
             found.extend(users.into_iter().map(|user| user.uid));
         }
-        let expected: Vec<String> =
-            original.data()["users"].as_array().unwrap().iter().map(|user| user["uid"].as_str().unwrap().to_owned()).collect();
+        let expected: Vec<String> = original.data()["users"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|user| user["uid"].as_str().unwrap().to_owned())
+            .collect();
         assert_eq!(found, expected);
         assert!(source.clock_skew_ms().abs() < 5_000);
     }

@@ -1,8 +1,9 @@
-//! Reads and writes this node's data for an import. A daemon may restart during the import, so calls are retried until they succeed or are refused
-//! permanently.
+//! Reads and writes this node's data for an import. A daemon may restart during the import, so calls are retried until
+//! they succeed or are refused permanently.
 //!
-//! Rows are written to the cluster daemon directly, not through the workers that own them. The workers would react to a change, for example by
-//! creating conversations in which all messages are read. At the end of the import the workers drop their caches ([`Target::invalidate_caches`]).
+//! Rows are written to the cluster daemon directly, not through the workers that own them. The workers would react to a
+//! change, for example by creating conversations in which all messages are read. At the end of the import the workers
+//! drop their caches ([`Target::invalidate_caches`]).
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -113,7 +114,8 @@ impl Target {
         Ok(self.lookup(queries).await?.into_iter().map(|response| response.value).collect())
     }
 
-    /// Reads the kinds (chat, commands) of these conversations ([`pb::Kinds`]), in the same order; 0: the conversation does not exist.
+    /// Reads the kinds (chat, commands) of these conversations ([`pb::Kinds`]), in the same order; 0: the conversation
+    /// does not exist.
     pub(super) async fn conversation_kinds(&self, keys: &[pb::ConversationKey]) -> Result<Vec<i32>, TargetError> {
         let responses = self.lookup(keys.iter().cloned().map(pb::query::Of::Conversation).collect()).await?;
         Ok(responses.into_iter().map(|response| response.conversation.map_or(0, |row| row.kinds)).collect())
@@ -124,7 +126,11 @@ impl Target {
         let responses = self.lookup(channels.into_iter().map(pb::query::Of::LastSeq).collect()).await?;
         Ok(responses
             .into_iter()
-            .map(|response| LogHead { seq: response.number, message_id: response.message_id, is_closed: response.claimed })
+            .map(|response| LogHead {
+                seq: response.number,
+                message_id: response.message_id,
+                is_closed: response.claimed,
+            })
             .collect())
     }
 
@@ -166,7 +172,12 @@ impl Target {
     }
 
     /// Adds or removes members.
-    pub(super) async fn change_members(&self, list: &pb::ListKey, is_add: bool, members: &[String]) -> Result<(), TargetError> {
+    pub(super) async fn change_members(
+        &self,
+        list: &pb::ListKey,
+        is_add: bool,
+        members: &[String],
+    ) -> Result<(), TargetError> {
         let routing_id = list.channel.as_ref().map_or_else(String::new, |channel| base_id(&channel.id).to_owned());
         for chunk in members.chunks(CHANGE_MEMBERS_MAX) {
             let change = pb::ListChange { list: Some(list.clone()), members: chunk.to_vec() };
@@ -197,13 +208,20 @@ impl Target {
 
     /// Counts the members of channels, in the same order. Numbers above 1,000 are not exact.
     pub(super) async fn member_counts(&self, channels: Vec<pb::ChannelRef>) -> Result<Vec<u64>, TargetError> {
-        let list = |channel| pb::query::Of::Count(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel) });
-        Ok(self.lookup(channels.into_iter().map(list).collect()).await?.into_iter().map(|response| response.number).collect())
+        let list =
+            |channel| pb::query::Of::Count(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel) });
+        Ok(self
+            .lookup(channels.into_iter().map(list).collect())
+            .await?
+            .into_iter()
+            .map(|response| response.number)
+            .collect())
     }
 
     /// Reads the id of the message with this sequence. `None`: there is no such message.
     pub(super) async fn message_id_at(&self, channel: &pb::ChannelRef, seq: u64) -> Result<Option<i64>, TargetError> {
-        let request = pb::ReadRequest { channel: Some(channel.clone()), first: seq, last: seq, limit: 1, newest: false };
+        let request =
+            pb::ReadRequest { channel: Some(channel.clone()), first: seq, last: seq, limit: 1, newest: false };
         let reply = self.with_retries(|| self.cluster.read(request.clone())).await?;
         Ok(StoredMessage::read_all(&reply.records).ok().and_then(|all| Some(all.first()?.message.message_id)))
     }
@@ -231,11 +249,13 @@ impl Target {
         Ok(())
     }
 
-    /// Returns the ids of up to `limit` channels that an import has closed for writing. If there are fewer, this scans all channels.
+    /// Returns the ids of up to `limit` channels that an import has closed for writing. If there are fewer, this scans
+    /// all channels.
     pub(super) async fn closed_channels(&self, limit: usize) -> Result<Vec<String>, TargetError> {
         let (mut after, mut closed) = (Vec::new(), Vec::new());
         while closed.len() < limit {
-            let request = pb::ChannelsRequest { after, limit: ROWS_PAGE, claimed: true, ..pb::ChannelsRequest::default() };
+            let request =
+                pb::ChannelsRequest { after, limit: ROWS_PAGE, claimed: true, ..pb::ChannelsRequest::default() };
             let page = self.with_retries(|| self.cluster.channels(request.clone())).await?;
             for channel in page.channels {
                 let id = base_id(&channel.id).to_owned();
@@ -256,7 +276,8 @@ impl Target {
     pub(super) async fn open_all(&self) -> Result<usize, TargetError> {
         let (mut after, mut opened) = (Vec::new(), 0);
         loop {
-            let request = pb::ChannelsRequest { after, limit: ROWS_PAGE, claimed: true, ..pb::ChannelsRequest::default() };
+            let request =
+                pb::ChannelsRequest { after, limit: ROWS_PAGE, claimed: true, ..pb::ChannelsRequest::default() };
             let page = self.with_retries(|| self.cluster.channels(request.clone())).await?;
             let logs: Vec<_> = page.channels.iter().zip(self.log_heads(page.channels.clone()).await?).collect();
             for chunk in logs.chunks(IMPORT_CONCURRENCY_MAX) {

@@ -26,20 +26,29 @@ const CONFLICT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl ImportRun {
     /// Reads messages of an old log from this sequence on, in ascending order.
-    pub(super) async fn fetch_messages(&self, source_log: &ChannelLog, from_seq: u64, limit: usize) -> Result<Vec<Message>, ImportError> {
+    pub(super) async fn fetch_messages(
+        &self,
+        source_log: &ChannelLog,
+        from_seq: u64,
+        limit: usize,
+    ) -> Result<Vec<Message>, ImportError> {
         let users = person_parts(&source_log.channel_id).filter(|_| source_log.channel_type == ChannelType::PERSON.0);
         let is_command_log = base_id(&source_log.channel_id) != source_log.channel_id;
         let mut messages = if users.is_some() && is_command_log {
             self.fetch_person_commands(source_log, from_seq, limit).await?
         } else {
-            // COMPAT: the original sorts the two users of a pair by checksum. If the checksums are equal, the user in `channel_id` comes first.
-            // For other channels, `login_uid` has no effect, but must be set.
+            // COMPAT: the original sorts the two users of a pair by checksum. If the checksums are equal, the user in
+            // `channel_id` comes first. For other channels, `login_uid` has no effect, but must be set.
             let (channel_id, login_uid) = users.unwrap_or((&*source_log.channel_id, "import"));
             let body = json!({
-                "login_uid": login_uid, "channel_id": channel_id, "channel_type": source_log.channel_type, "start_message_seq": from_seq,
+                "login_uid": login_uid, "channel_id": channel_id, "channel_type": source_log.channel_type,
+                    "start_message_seq": from_seq,
                 "end_message_seq": 0, "limit": limit, "pull_mode": 1, "event_summary_mode": "full",
             });
-            self.source.post::<MessageSyncResponse>(&["channel", "messagesync"], &body, IMPORT_MESSAGES_BYTES_MAX).await?.messages
+            self.source
+                .post::<MessageSyncResponse>(&["channel", "messagesync"], &body, IMPORT_MESSAGES_BYTES_MAX)
+                .await?
+                .messages
         };
         messages.retain(|message| message.message_seq >= from_seq);
         messages.sort_unstable_by_key(|message| message.message_seq);
@@ -51,9 +60,14 @@ impl ImportRun {
         Ok(messages)
     }
 
-    /// Reads the command messages of a one-to-one chat. `/channel/messagesync`, which [`ImportRun::fetch_messages`] uses, cannot address this log because it
-    /// sorts the two uids. The route used here returns no flags.
-    async fn fetch_person_commands(&self, source_log: &ChannelLog, from_seq: u64, limit: usize) -> Result<Vec<Message>, ImportError> {
+    /// Reads the command messages of a one-to-one chat. `/channel/messagesync`, which [`ImportRun::fetch_messages`]
+    /// uses, cannot address this log because it sorts the two uids. The route used here returns no flags.
+    async fn fetch_person_commands(
+        &self,
+        source_log: &ChannelLog,
+        from_seq: u64,
+        limit: usize,
+    ) -> Result<Vec<Message>, ImportError> {
         let limit = limit.min(IMPORT_PAGE_SIZE).to_string();
         let from_seq = (from_seq - 1).to_string();
         let kind = source_log.channel_type.to_string();
@@ -69,8 +83,9 @@ impl ImportRun {
         Ok(messages)
     }
 
-    /// Stores messages after `head`. Returns the new end of the log, and whether all messages were handled (false if another process has written to
-    /// the log). If `is_last` is set, the log is then opened for writing, unless the operator has asked to keep channels closed.
+    /// Stores messages after `head`. Returns the new end of the log, and whether all messages were handled (false if
+    /// another process has written to the log). If `is_last` is set, the log is then opened for writing, unless the
+    /// operator has asked to keep channels closed.
     pub(super) async fn store_messages(
         &self,
         log: &LogPair,
@@ -93,10 +108,13 @@ impl ImportRun {
                         break;
                     }
                     Ok(()) => {
-                        next_head = LogHead { seq: message.message_seq, message_id: message.message_id, is_closed: true };
+                        next_head =
+                            LogHead { seq: message.message_seq, message_id: message.message_id, is_closed: true };
                         stored += 1;
                     }
-                    Err(reason) => self.progress.skipped(reason.text(), &format!("{} {}", log.source_log.channel_id, message.message_seq)),
+                    Err(reason) => self
+                        .progress
+                        .skipped(reason.text(), &format!("{} {}", log.source_log.channel_id, message.message_seq)),
                 }
                 count += 1;
             }
@@ -106,7 +124,8 @@ impl ImportRun {
                 continue;
             }
             let keep_closed = self.hold || !is_last || !rest.is_empty();
-            let request = pb::ImportRequest { records: records.freeze(), more: keep_closed, ..request_after(&log.channel, head) };
+            let request =
+                pb::ImportRequest { records: records.freeze(), more: keep_closed, ..request_after(&log.channel, head) };
             if !self.target.import(request).await?.done {
                 // The previous process was still writing to this log.
                 sleep(CONFLICT_RETRY_DELAY).await;
@@ -115,7 +134,8 @@ impl ImportRun {
             self.progress.add_imported(Category::Messages, stored, 0);
             {
                 let mut checkpoint = self.checkpoint.lock();
-                checkpoint.missing_messages = checkpoint.missing_messages.saturating_sub(u64::try_from(stored).unwrap_or(0));
+                checkpoint.missing_messages =
+                    checkpoint.missing_messages.saturating_sub(u64::try_from(stored).unwrap_or(0));
             }
             head = LogHead { is_closed: keep_closed, ..next_head };
         }
@@ -126,27 +146,36 @@ impl ImportRun {
     pub(super) async fn store_streams(&self, source_log: &ChannelLog, messages: &[Message]) -> Result<(), ImportError> {
         let is_stream = |message: &&Message| message.setting & SETTING_STREAM != 0 && !message.client_msg_no.is_empty();
         let streams: Vec<&Message> = messages.iter().filter(is_stream).collect();
-        let Some(id) = to_internal_id(&source_log.channel_id, source_log.channel_type).filter(|_| !streams.is_empty()) else {
+        let Some(id) = to_internal_id(&source_log.channel_id, source_log.channel_type).filter(|_| !streams.is_empty())
+        else {
             return Ok(());
         };
         let channel = pb::ChannelRef { id: base_id(&id).to_owned(), r#type: source_log.channel_type.into() };
-        let stream_ref = |message: &&Message| pb::EventsOf { channel: Some(channel.clone()), client_msg_no: message.client_msg_no.clone() };
+        let stream_ref = |message: &&Message| pb::EventsOf {
+            channel: Some(channel.clone()),
+            client_msg_no: message.client_msg_no.clone(),
+        };
         let stored = self.target.read_events(streams.iter().map(stream_ref).collect()).await?;
         for (message, stored) in streams.into_iter().zip(stored) {
             let Some(change) = convert::events_change(message, &channel, stored.revision) else { continue };
-            let (has_ended, is_unchanged) = change
-                .events
-                .as_ref()
-                .map_or((true, true), |new| (new.all_keys_terminal(), new.keys.iter().all(|key| stored.keys.contains(key))));
+            let (has_ended, is_unchanged) = change.events.as_ref().map_or((true, true), |new| {
+                (new.all_keys_terminal(), new.keys.iter().all(|key| stored.keys.contains(key)))
+            });
             if !has_ended {
-                self.checkpoint.lock().open_streams.push((source_log.channel_id.clone(), source_log.channel_type, message.message_seq));
+                self.checkpoint.lock().open_streams.push((
+                    source_log.channel_id.clone(),
+                    source_log.channel_type,
+                    message.message_seq,
+                ));
             }
             if is_unchanged {
                 continue;
             }
-            let mut commands = vec![pb::Command { routing_id: channel.id.clone(), change: Some(Change::Events(change)) }];
+            let mut commands =
+                vec![pb::Command { routing_id: channel.id.clone(), change: Some(Change::Events(change)) }];
             if !has_ended {
-                // Later events of the stream contain neither the sender nor the message id. They look both up in this row.
+                // Later events of the stream contain neither the sender nor the message id. They look both up in this
+                // row.
                 let from_uid = if message.from_uid.is_empty() { SYSTEM_UID } else { &message.from_uid };
                 let row = pb::StreamRow {
                     channel: Some(channel.clone()),
@@ -158,16 +187,17 @@ impl ImportRun {
             }
             match self.target.write(&commands).await {
                 Ok(()) => self.progress.add_imported(Category::Streams, 1, 0),
-                Err(TargetError::Refused(_)) => {
-                    self.progress.skipped(STREAM_TOO_LARGE, &format!("{} {}", source_log.channel_id, message.message_seq))
-                }
+                Err(TargetError::Refused(_)) => self
+                    .progress
+                    .skipped(STREAM_TOO_LARGE, &format!("{} {}", source_log.channel_id, message.message_seq)),
                 Err(err) => return Err(err.into()),
             }
         }
         Ok(())
     }
 
-    /// Re-imports the streams that had not ended when their messages were imported. They may have grown without a new message.
+    /// Re-imports the streams that had not ended when their messages were imported. They may have grown without a new
+    /// message.
     pub(super) async fn refresh_open_streams(&self) -> Result<(), ImportError> {
         let pending = std::mem::take(&mut self.checkpoint.lock().open_streams);
         try_for_each(pending, self.concurrency, |(channel_id, channel_type, seq)| async move {

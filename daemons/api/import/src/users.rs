@@ -1,6 +1,7 @@
 //! Imports users: tokens, conversations, deny and allow lists.
 //!
-//! A user who never got a token has no row on the old server, so users are also found in member lists and one-to-one chats ([`super::channels`]).
+//! A user who never got a token has no row on the old server, so users are also found in member lists and one-to-one
+//! chats ([`super::channels`]).
 
 use std::collections::HashSet;
 
@@ -53,9 +54,12 @@ impl ImportRun {
     async fn measure_user_time(&self, users: &[User]) -> Result<(), ImportError> {
         if self.time_per_user.lock().is_zero() {
             let (sample, started) = (users.iter().take(TIMING_SAMPLE_SIZE), Instant::now());
-            try_for_each(sample.collect(), self.concurrency, |user| async move { self.fetch_conversations(&user.uid).await.map(drop) })
-                .await?;
-            *self.time_per_user.lock() = started.elapsed() / u32::try_from(users.len().clamp(1, TIMING_SAMPLE_SIZE)).unwrap_or(1);
+            try_for_each(sample.collect(), self.concurrency, |user| async move {
+                self.fetch_conversations(&user.uid).await.map(drop)
+            })
+            .await?;
+            *self.time_per_user.lock() =
+                started.elapsed() / u32::try_from(users.len().clamp(1, TIMING_SAMPLE_SIZE)).unwrap_or(1);
         }
         Ok(())
     }
@@ -72,9 +76,15 @@ impl ImportRun {
     pub(super) async fn create_user_rows(&self, users: &[User]) -> Result<Vec<String>, ImportError> {
         let key = |user: &User| pb::RowKey { table: pb::Table::User.into(), id: user.uid.clone(), sub: 0 };
         let stored = self.target.read_rows(users.iter().map(key).collect()).await?;
-        let missing: Vec<&User> = users.iter().zip(stored).filter(|(_, row)| row.is_none()).map(|(user, _)| user).collect();
-        let row =
-            |user: &&User| put_command(&user.uid, key(user), pb::UserRow { created_at_ms: user.created_at / 1_000_000 }.encode_to_vec());
+        let missing: Vec<&User> =
+            users.iter().zip(stored).filter(|(_, row)| row.is_none()).map(|(user, _)| user).collect();
+        let row = |user: &&User| {
+            put_command(
+                &user.uid,
+                key(user),
+                pb::UserRow { created_at_ms: user.created_at / 1_000_000 }.encode_to_vec(),
+            )
+        };
         self.target.write(&missing.iter().map(row).collect::<Vec<_>>()).await?;
         self.progress.add_imported(Category::Users, missing.len(), 0);
         Ok(missing.into_iter().map(|user| user.uid.clone()).collect())
@@ -89,9 +99,12 @@ impl ImportRun {
 
     async fn import_one_user(&self, uid: &str) -> Result<(), ImportError> {
         let channel = pb::ChannelRef { id: uid.to_owned(), r#type: ChannelType::PERSON.0.into() };
-        let (conversations, (denied, allowed)) = try_join(self.fetch_conversations(uid), self.fetch_access_lists(&channel)).await?;
-        self.progress
-            .add_found(Category::Conversations, conversations.iter().filter(|row| read_position_command(uid, row).is_some()).count());
+        let (conversations, (denied, allowed)) =
+            try_join(self.fetch_conversations(uid), self.fetch_access_lists(&channel)).await?;
+        self.progress.add_found(
+            Category::Conversations,
+            conversations.iter().filter(|row| read_position_command(uid, row).is_some()).count(),
+        );
         self.write_conversations(uid, &conversations).await?;
         self.write_list(Category::Denied, List::Deny, &channel, denied).await?;
         self.write_list(Category::Allowed, List::Allow, &channel, allowed).await?;
@@ -116,8 +129,8 @@ impl ImportRun {
             }
         }
         if uid.trim() != uid {
-            // COMPAT: this route trims the spaces around a uid, so it has searched for another user. Ask the route for clients instead,
-            // which also returns read positions.
+            // COMPAT: this route trims the spaces around a uid, so it has searched for another user. Ask the route for
+            // clients instead, which also returns read positions.
             let row = |row: SyncedConversation| Conversation {
                 channel_id: if row.channel_type == ChannelType::PERSON.0 {
                     person_channel_id(uid, &row.channel_id)
@@ -133,14 +146,18 @@ impl ImportRun {
         Ok(all)
     }
 
-    /// Reads conversations as the old server returns them to clients. `None`: it cannot return them. COMPAT: this is always the case for a cluster
-    /// with a `managerToken`, because its nodes do not send the token to each other.
+    /// Reads conversations as the old server returns them to clients. `None`: it cannot return them. COMPAT: this is
+    /// always the case for a cluster with a `managerToken`, because its nodes do not send the token to each other.
     pub(super) async fn sync_conversations(&self, uid: &str) -> Result<Option<Vec<SyncedConversation>>, ImportError> {
         if self.source.has_token() && self.checkpoint.lock().nodes.len() > 1 {
             return Ok(None);
         }
         let body = json!({ "uid": uid, "msg_count": 1 });
-        match self.source.post::<Option<Vec<SyncedConversation>>>(&["conversation", "sync"], &body, IMPORT_RESPONSE_BYTES_MAX).await {
+        match self
+            .source
+            .post::<Option<Vec<SyncedConversation>>>(&["conversation", "sync"], &body, IMPORT_RESPONSE_BYTES_MAX)
+            .await
+        {
             Ok(synced) => Ok(Some(synced.unwrap_or_default())),
             Err(SourceError::NotFound(_) | SourceError::Refused { .. }) => Ok(None),
             Err(err) => Err(err.into()),
@@ -148,11 +165,15 @@ impl ImportRun {
     }
 
     pub(super) async fn write_conversations(&self, uid: &str, remote: &[Conversation]) -> Result<(), ImportError> {
-        let mut lines: Vec<String> =
-            remote.iter().map(|row| format!("{} {} {} {}", row.r#type, row.channel_type, row.readed_to_msg_seq, row.channel_id)).collect();
+        let mut lines: Vec<String> = remote
+            .iter()
+            .map(|row| format!("{} {} {} {}", row.r#type, row.channel_type, row.readed_to_msg_seq, row.channel_id))
+            .collect();
         lines.sort_unstable();
         let fingerprint = Fingerprint::new("conversations", uid, 0, &lines.join("\n"));
-        if self.fingerprints.is_unchanged(fingerprint) || (remote.is_empty() && !self.fingerprints.contains_key(fingerprint)) {
+        if self.fingerprints.is_unchanged(fingerprint)
+            || (remote.is_empty() && !self.fingerprints.contains_key(fingerprint))
+        {
             return Ok(());
         }
         let mut commands: Vec<pb::Command> = remote.iter().filter_map(|row| read_position_command(uid, row)).collect();
@@ -166,20 +187,29 @@ impl ImportRun {
         Ok(())
     }
 
-    /// Finds conversations that the old server has removed, because the user has left the group. It never removes a one-to-one conversation.
+    /// Finds conversations that the old server has removed, because the user has left the group. It never removes a
+    /// one-to-one conversation.
     async fn removed_conversations(&self, uid: &str, remote: &[Conversation]) -> Result<Vec<pb::Command>, ImportError> {
-        let retained: HashSet<(u32, &str)> =
-            remote.iter().filter(|row| row.r#type == 0).map(|row| (row.channel_type.into(), &*row.channel_id)).collect();
+        let retained: HashSet<(u32, &str)> = remote
+            .iter()
+            .filter(|row| row.r#type == 0)
+            .map(|row| (row.channel_type.into(), &*row.channel_id))
+            .collect();
         let is_removed = |row: &pb::Conversation| {
             let Some(channel) = &row.channel else { return false };
-            let was_imported = self.fingerprints.contains_key(Fingerprint::new("channel", &channel.id, channel.r#type.into(), ""));
+            let was_imported =
+                self.fingerprints.contains_key(Fingerprint::new("channel", &channel.id, channel.r#type.into(), ""));
             let is_chat = row.kinds & Kinds::Chat as i32 != 0 && channel.r#type != u32::from(ChannelType::PERSON.0);
             is_chat && was_imported && !retained.contains(&(channel.r#type, &*channel.id))
         };
         let local = self.target.read_conversations(uid).await?;
         let leave = |row: pb::Conversation| {
-            let change =
-                pb::ConversationChange { channel: row.channel, kinds: Kinds::Chat.into(), how: How::Leave.into(), ..Default::default() };
+            let change = pb::ConversationChange {
+                channel: row.channel,
+                kinds: Kinds::Chat.into(),
+                how: How::Leave.into(),
+                ..Default::default()
+            };
             conversation_command(uid, change)
         };
         Ok(local.into_iter().filter(is_removed).map(leave).collect())
@@ -198,7 +228,11 @@ impl ImportRun {
     }
 
     /// Reads a list of a channel. `None`: the old server cannot return it.
-    pub(super) async fn fetch_list(&self, channel: &pb::ChannelRef, list: &'static str) -> Result<Option<Vec<String>>, ImportError> {
+    pub(super) async fn fetch_list(
+        &self,
+        channel: &pb::ChannelRef,
+        list: &'static str,
+    ) -> Result<Option<Vec<String>>, ImportError> {
         if !self.is_path_safe(&channel.id) {
             let replayed = self.list_from_logs(&channel.id, u8::try_from(channel.r#type).unwrap_or(0), list).await?;
             if replayed.is_none() {
@@ -219,7 +253,8 @@ impl ImportRun {
         }
     }
 
-    /// Replaces a list on this server with `remote`, the old server's list, if that has changed since the last run. Does nothing if `remote` is `None`.
+    /// Replaces a list on this server with `remote`, the old server's list, if that has changed since the last run.
+    /// Does nothing if `remote` is `None`.
     pub(super) async fn write_list(
         &self,
         category: Category,
@@ -233,7 +268,9 @@ impl ImportRun {
         remote.dedup();
         self.progress.add_found(category, remote.len());
         let fingerprint = Fingerprint::new(list.as_str_name(), &channel.id, channel.r#type.into(), &remote.join("\n"));
-        if self.fingerprints.is_unchanged(fingerprint) || (remote.is_empty() && !self.fingerprints.contains_key(fingerprint)) {
+        if self.fingerprints.is_unchanged(fingerprint)
+            || (remote.is_empty() && !self.fingerprints.contains_key(fingerprint))
+        {
             return Ok(());
         }
         let key = pb::ListKey { list: list.into(), channel: Some(channel.clone()) };
@@ -262,8 +299,12 @@ impl ImportRun {
     pub(super) async fn write_devices(&self, devices: &[Device]) -> Result<(), ImportError> {
         let mut changed = Vec::new();
         for device in devices {
-            let fingerprint =
-                Fingerprint::new("device", &device.uid, device.device_flag, &format!("{} {}", device.device_level, device.token));
+            let fingerprint = Fingerprint::new(
+                "device",
+                &device.uid,
+                device.device_flag,
+                &format!("{} {}", device.device_level, device.token),
+            );
             match device_key(device) {
                 Some(key) if self.check_id(&device.uid) && !self.fingerprints.is_unchanged(fingerprint) => {
                     changed.push((key, device, fingerprint))
@@ -283,8 +324,10 @@ impl ImportRun {
             updated_at_ms: if device.updated_at > 0 { device.updated_at / 1_000_000 } else { unix_ms() },
             quit_ms: 0,
         };
-        let rows: Vec<pb::Command> =
-            changed.iter().map(|(key, device, _)| put_command(&device.uid, key.clone(), row(device).encode_to_vec())).collect();
+        let rows: Vec<pb::Command> = changed
+            .iter()
+            .map(|(key, device, _)| put_command(&device.uid, key.clone(), row(device).encode_to_vec()))
+            .collect();
         self.target.write(&rows).await?;
         self.progress.add_imported(Category::Tokens, rows.len(), replaced);
         changed.iter().for_each(|(.., fingerprint)| self.fingerprints.insert(*fingerprint));
@@ -296,11 +339,14 @@ impl ImportRun {
         let accounts = self.source.get::<Option<Vec<String>>>(&["user", "systemuids"], &[]).await?.unwrap_or_default();
         let plugins: Vec<Plugin> = empty_if_missing(self.source.get::<Option<Vec<Plugin>>>(&["plugins"], &[]).await)?;
         for Plugin { no: plugin_no, version } in plugins {
-            self.progress
-                .skipped("programs of plugins: install them by hand, with `wkctl plugin install`", &format!("{plugin_no} {version}"));
+            self.progress.skipped(
+                "programs of plugins: install them by hand, with `wkctl plugin install`",
+                &format!("{plugin_no} {version}"),
+            );
         }
         let node = self.source.get::<Node>(&["cluster", "node"], &[]).await.map_or(0, |node| node.id).to_string();
-        // COMPAT: the nodes do not send the token to each other. So if a token is set, ask only the node at the given address.
+        // COMPAT: the nodes do not send the token to each other. So if a token is set, ask only the node at the given
+        // address.
         let single_node = [("node_id", &*node)];
         let query = if self.source.has_token() { &single_node[..] } else { &[] };
         let mut bindings: Vec<PluginBinding> =
@@ -314,7 +360,10 @@ impl ImportRun {
             return Ok(());
         }
         self.write_list(Category::SystemAccounts, List::SystemUids, &pb::ChannelRef::default(), Some(accounts)).await?;
-        let members = bindings.into_iter().map(|PluginBinding { uid, plugin_no }| Binding { uid, plugin_no }.to_member()).collect();
+        let members = bindings
+            .into_iter()
+            .map(|PluginBinding { uid, plugin_no }| Binding { uid, plugin_no }.to_member())
+            .collect();
         let list_channel = Binding::list_key().channel.unwrap_or_default();
         self.write_list(Category::PluginUsers, List::Plugins, &list_channel, Some(members)).await
     }
@@ -349,8 +398,8 @@ pub(super) fn conversation_command(uid: &str, change: pb::ConversationChange) ->
     pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
 }
 
-/// Converts a channel id of the old server to the internal id on this server. `None`: the id is not valid. The id of a one-to-one chat can change,
-/// because the original does not sort two uids that have equal checksums.
+/// Converts a channel id of the old server to the internal id on this server. `None`: the id is not valid. The id of a
+/// one-to-one chat can change, because the original does not sort two uids that have equal checksums.
 pub(super) fn to_internal_id(id: &str, kind: u8) -> Option<String> {
     let (kind, base) = (ChannelType(kind), base_id(id));
     if kind != ChannelType::PERSON {
@@ -361,11 +410,13 @@ pub(super) fn to_internal_id(id: &str, kind: u8) -> Option<String> {
     Some(person_channel_id(a, b) + id.get(base.len()..).unwrap_or_default())
 }
 
-/// Builds the command that sets a user's read position. COMPAT: the original has one-to-one conversations whose channel id contains only one user.
-/// They belong to no channel, so the result is `None`.
+/// Builds the command that sets a user's read position. COMPAT: the original has one-to-one conversations whose channel
+/// id contains only one user. They belong to no channel, so the result is `None`.
 fn read_position_command(uid: &str, row: &Conversation) -> Option<pb::Command> {
-    let channel =
-        pb::ChannelRef { id: base_id(&to_internal_id(&row.channel_id, row.channel_type)?).to_owned(), r#type: row.channel_type.into() };
+    let channel = pb::ChannelRef {
+        id: base_id(&to_internal_id(&row.channel_id, row.channel_type)?).to_owned(),
+        r#type: row.channel_type.into(),
+    };
     let seq = Some(u32::try_from(row.readed_to_msg_seq).unwrap_or(u32::MAX));
     let change = pb::ConversationChange { channel: Some(channel), how: How::Change.into(), ..Default::default() };
     Some(conversation_command(
@@ -385,8 +436,15 @@ mod tests {
     fn converts_channel_ids_to_internal_ids() {
         assert_eq!(to_internal_id("bob@alice", 1).as_deref(), Some("bob@alice"));
         assert_eq!(to_internal_id("alice@bob____cmd", 1).as_deref(), Some("bob@alice____cmd"));
-        assert_eq!((to_internal_id("alice", 1), to_internal_id("", 2), to_internal_id(&"x".repeat(513), 2)), (None, None, None));
-        assert_eq!(to_internal_id("ann@bot", 11).as_deref(), Some("ann@bot"), "the id of an agent channel is unchanged");
+        assert_eq!(
+            (to_internal_id("alice", 1), to_internal_id("", 2), to_internal_id(&"x".repeat(513), 2)),
+            (None, None, None)
+        );
+        assert_eq!(
+            to_internal_id("ann@bot", 11).as_deref(),
+            Some("ann@bot"),
+            "the id of an agent channel is unchanged"
+        );
     }
 
     #[test]

@@ -59,8 +59,8 @@ struct ReadState {
 type ReadStates = BTreeMap<SourceChannelKey, ReadState>;
 
 impl ImportRun {
-    /// Opens all channels for writing, or closes all of them if `hold` is set. The first run compares all data before that. Finally checks the unread
-    /// counts of a sample of users.
+    /// Opens all channels for writing, or closes all of them if `hold` is set. The first run compares all data before
+    /// that. Finally checks the unread counts of a sample of users.
     pub(super) async fn verify_and_finish(&self) -> Result<(), ImportError> {
         // After the first run, users may have moved to this server and changed data here.
         let is_first_run = !self.checkpoint.lock().has_completed_run;
@@ -73,7 +73,11 @@ impl ImportRun {
         } else {
             self.target.open_all().await?;
         }
-        let users = self.source.next_page::<User>(&["cluster", "users"], &mut ListPosition::default()).await?.unwrap_or_default();
+        let users = self
+            .source
+            .next_page::<User>(&["cluster", "users"], &mut ListPosition::default())
+            .await?
+            .unwrap_or_default();
         let stride = (users.len() / IMPORT_VERIFY_SAMPLE_SIZE).max(1);
         let uids = users.into_iter().map(|user| user.uid).filter(|uid| is_valid_id(uid) && uid != SYSTEM_UID);
         try_for_each(uids.step_by(stride).take(IMPORT_VERIFY_SAMPLE_SIZE).collect(), self.concurrency, |uid| {
@@ -107,7 +111,8 @@ impl ImportRun {
         let mut position = ListPosition::default();
         while let Some(channels) = self.source.next_page::<Channel>(&["cluster", "channels"], &mut position).await? {
             self.progress.add_done(channels.len());
-            let channels = channels.into_iter().filter(|channel| ChannelType(channel.channel_type) != ChannelType::PERSON);
+            let channels =
+                channels.into_iter().filter(|channel| ChannelType(channel.channel_type) != ChannelType::PERSON);
             let with_count = |channel: Channel| {
                 let id = base_id(&channel.channel_id).to_owned();
                 let remote = channel.subscriber_count.filter(|_| is_valid_id(&id))?;
@@ -116,9 +121,12 @@ impl ImportRun {
             let (channels, remote): (Vec<_>, Vec<_>) = channels.filter_map(with_count).unzip();
             let local = self.target.member_counts(channels.clone()).await?;
             let is_mismatch = |(remote, local): (u64, u64)| remote.min(EXACT_COUNT_MAX) != local.min(EXACT_COUNT_MAX);
-            let mismatched = channels.into_iter().zip(remote.into_iter().zip(local)).filter(|(_, counts)| is_mismatch(*counts));
-            try_for_each(mismatched.map(|(channel, _)| channel).collect(), self.concurrency, |channel| self.verify_members(channel))
-                .await?;
+            let mismatched =
+                channels.into_iter().zip(remote.into_iter().zip(local)).filter(|(_, counts)| is_mismatch(*counts));
+            try_for_each(mismatched.map(|(channel, _)| channel).collect(), self.concurrency, |channel| {
+                self.verify_members(channel)
+            })
+            .await?;
         }
         Ok(())
     }
@@ -128,7 +136,10 @@ impl ImportRun {
         let Some(remote) = self.fetch_list(&channel, "subscribers").await? else { return Ok(()) };
         self.import_user_data(&remote).await?;
         self.write_list(Category::Members, List::Subscribers, &channel, Some(remote.clone())).await?;
-        let local = self.target.read_members(&pb::ListKey { list: List::Subscribers.into(), channel: Some(channel.clone()) }).await?;
+        let local = self
+            .target
+            .read_members(&pb::ListKey { list: List::Subscribers.into(), channel: Some(channel.clone()) })
+            .await?;
         if remote.iter().any(|uid| is_valid_id(uid) && !local.contains(uid)) {
             self.progress.skipped(MEMBERS_MISSING, &channel.id);
         }
@@ -171,12 +182,20 @@ impl ImportRun {
     /// `None`: this node cannot answer now.
     async fn target_read_states(&self, uid: &str) -> Result<Option<ReadStates>, ImportError> {
         let request = ConversationSync { uid: uid.to_owned(), msg_count: 1, ..ConversationSync::default() };
-        let rows =
-            sync(&*self.conversation_reader.node, &self.conversation_reader.permits, self.conversation_reader.conversations_max, request)
-                .await
-                .ok();
+        let rows = sync(
+            &*self.conversation_reader.node,
+            &self.conversation_reader.permits,
+            self.conversation_reader.conversations_max,
+            request,
+        )
+        .await
+        .ok();
         let to_entry = |row: Conversation| {
-            let state = ReadState { read_seq: row.readed_to_msg_seq.into(), unread: row.unread.into(), last_seq: row.last_msg_seq.into() };
+            let state = ReadState {
+                read_seq: row.readed_to_msg_seq.into(),
+                unread: row.unread.into(),
+                last_seq: row.last_msg_seq.into(),
+            };
             ((row.channel_id, row.channel_type), state)
         };
         Ok(rows.map(|rows| rows.into_iter().map(to_entry).collect()))
@@ -194,30 +213,38 @@ impl ImportRun {
         }
         // A conversation that the user has deleted is not missing.
         let rows = self.target.read_conversations(uid).await?;
-        let stored: HashSet<_> = rows.iter().filter_map(|row| row.channel.as_ref()).map(|channel| (&*channel.id, channel.r#type)).collect();
-        let missing: Vec<(&SourceChannelKey, &ReadState)> = remote.iter().filter(|(key, _)| !local.contains_key(*key)).collect();
+        let stored: HashSet<_> =
+            rows.iter().filter_map(|row| row.channel.as_ref()).map(|channel| (&*channel.id, channel.r#type)).collect();
+        let missing: Vec<(&SourceChannelKey, &ReadState)> =
+            remote.iter().filter(|(key, _)| !local.contains_key(*key)).collect();
         let channel = |(id, kind): &SourceChannelKey| {
             let id = if ChannelType(*kind) == ChannelType::PERSON { person_channel_id(uid, id) } else { id.clone() };
             pb::ChannelRef { id, r#type: (*kind).into() }
         };
         let channels: Vec<pb::ChannelRef> = missing.iter().map(|(key, _)| channel(key)).collect();
         let heads = self.target.log_heads(channels.clone()).await?;
-        let mismatch = missing
-            .into_iter()
-            .zip(channels.iter().zip(heads))
-            .find(|((_, state), (channel, head))| head.seq == state.last_seq && !stored.contains(&(&*channel.id, channel.r#type)));
+        let mismatch = missing.into_iter().zip(channels.iter().zip(heads)).find(|((_, state), (channel, head))| {
+            head.seq == state.last_seq && !stored.contains(&(&*channel.id, channel.r#type))
+        });
         Ok(mismatch.map(|((key, _), _)| key.clone()))
     }
 }
 
-/// Finds a channel in which the read messages of a user differ from the old server. Skips channels whose newest message differs between the servers.
+/// Finds a channel in which the read messages of a user differ from the old server. Skips channels whose newest message
+/// differs between the servers.
 ///
-/// A lower read position on this server is always a difference. During the first import (`is_first_run`), so is a higher read position or a higher unread
-/// count. A lower unread count is allowed, because deleted and skipped messages are not counted.
-fn find_read_mismatch<'a>(remote: &'a ReadStates, local: &ReadStates, is_first_run: bool) -> Option<&'a SourceChannelKey> {
+/// A lower read position on this server is always a difference. During the first import (`is_first_run`), so is a
+/// higher read position or a higher unread count. A lower unread count is allowed, because deleted and skipped messages
+/// are not counted.
+fn find_read_mismatch<'a>(
+    remote: &'a ReadStates,
+    local: &ReadStates,
+    is_first_run: bool,
+) -> Option<&'a SourceChannelKey> {
     let is_mismatch = |(key, remote): &(&SourceChannelKey, &ReadState)| {
         let disagrees = |local: &ReadState| {
-            local.read_seq < remote.read_seq || is_first_run && (local.read_seq > remote.read_seq || local.unread > remote.unread)
+            local.read_seq < remote.read_seq
+                || is_first_run && (local.read_seq > remote.read_seq || local.unread > remote.unread)
         };
         local.get(*key).is_some_and(|local| local.last_seq == remote.last_seq && disagrees(local))
     };
@@ -230,8 +257,12 @@ mod tests {
 
     #[test]
     fn higher_read_position_is_a_mismatch_only_in_first_run() {
-        let states = |read_seq, unread, last_seq| ReadStates::from([(("g".to_owned(), 2), ReadState { read_seq, unread, last_seq })]);
-        let differs = |local: &ReadStates, is_first_run| super::find_read_mismatch(&states(5, 4, 9), local, is_first_run).is_some();
+        let states = |read_seq, unread, last_seq| {
+            ReadStates::from([(("g".to_owned(), 2), ReadState { read_seq, unread, last_seq })])
+        };
+        let differs = |local: &ReadStates, is_first_run| {
+            super::find_read_mismatch(&states(5, 4, 9), local, is_first_run).is_some()
+        };
         assert!(differs(&states(4, 5, 9), false) && differs(&states(6, 3, 9), true) && differs(&states(5, 5, 9), true));
         assert!(
             !differs(&states(5, 4, 9), true)

@@ -1,4 +1,5 @@
-// Keeps parts of a page up to date, and adds the reader's colours, time zone and keyboard keys. Links and forms work without this script.
+// Keeps parts of a page up to date, and adds the reader's colours, time zone and keyboard keys. Links and forms work
+// without this script.
 'use strict';
 
 const root = document.documentElement;

@@ -5,11 +5,12 @@
 //! - [`message`] builds the text of an alert.
 //! - [`send`] sends it to one receiver. The other three modules do no I/O.
 //!
-//! Receivers are independent: one that does not answer does not delay the others, and it later gets the alerts that are still relevant. The tracker's state is
-//! saved after each message, so a message is repeated only if this process dies between sending and saving.
+//! Receivers are independent: one that does not answer does not delay the others, and it later gets the alerts that are
+//! still relevant. The tracker's state is saved after each message, so a message is repeated only if this process dies
+//! between sending and saving.
 //!
-//! In a cluster, only the serving node sends alerts. That state is replicated to every node, so the next serving node continues from it. A node that has
-//! lost contact with the others sends its own alert ([`source`]).
+//! In a cluster, only the serving node sends alerts. That state is replicated to every node, so the next serving node
+//! continues from it. A node that has lost contact with the others sends its own alert ([`source`]).
 //!
 //! Failures of this process itself are not reported here. The rules for Prometheus cover them.
 
@@ -82,8 +83,8 @@ impl Alerts {
         Self::with_state_file(config, data_dir.join("api").join("alerts"))
     }
 
-    /// Opens the alerts of a node that has lost contact with the other nodes. The file name of their state begins with a dot, so that it is not
-    /// replicated to other nodes.
+    /// Opens the alerts of a node that has lost contact with the other nodes. The file name of their state begins with
+    /// a dot, so that it is not replicated to other nodes.
     pub fn for_isolated_node(config: &Config, data_dir: &Path) -> Self {
         Self::with_state_file(config, data_dir.join("api").join(".alerts"))
     }
@@ -111,16 +112,23 @@ impl Alerts {
         !self.0.receivers.is_empty()
     }
 
-    /// Sends alerts for ever, beginning with the state of the last process. Cancel-safe: an alert that is not yet saved as sent is sent again.
-    /// `failures` counts failed messages.
+    /// Sends alerts for ever, beginning with the state of the last process. Cancel-safe: an alert that is not yet saved
+    /// as sent is sent again. `failures` counts failed messages.
     pub async fn run(self, source: Source, failures: IntCounter) {
         let (inner, state_file) = (&*self.0, self.0.state_file.clone());
         let loaded = tokio::task::spawn_blocking(move || state_file::read::<ProblemTracker>(&state_file)).await;
         let mut tracker = loaded.ok().flatten().unwrap_or_default();
-        tracker.resume(unix_ms(), inner.sender.node(), inner.receivers.iter().map(|receiver| receiver.settings.name.clone()).collect());
+        tracker.resume(
+            unix_ms(),
+            inner.sender.node(),
+            inner.receivers.iter().map(|receiver| receiver.settings.name.clone()).collect(),
+        );
         *inner.tracker.lock() = tracker;
-        join(inner.watch_problems(&source), join_all(inner.receivers.iter().map(|receiver| inner.notify_receiver(receiver, &failures))))
-            .await;
+        join(
+            inner.watch_problems(&source),
+            join_all(inner.receivers.iter().map(|receiver| inner.notify_receiver(receiver, &failures))),
+        )
+        .await;
     }
 }
 
@@ -151,7 +159,12 @@ impl Inner {
                     if !missed.is_empty() {
                         tracing::warn!(receiver = name, missed, "an alert did not reach all addresses");
                     }
-                    tracing::info!(receiver = name, began = pending.began.len(), ended = pending.ended.len(), "sent an alert");
+                    tracing::info!(
+                        receiver = name,
+                        began = pending.began.len(),
+                        ended = pending.ended.len(),
+                        "sent an alert"
+                    );
                     self.tracker.lock().mark_notified(name, &pending);
                     self.save().await;
                     backoff = ALERT_BACKOFF.0;
@@ -185,7 +198,8 @@ impl Inner {
         let (tracker, state_file) = (self.tracker.lock().clone(), self.state_file.clone());
         let result = tokio::task::spawn_blocking(move || state_file::write(&state_file, &tracker)).await;
         if let Ok(Err(err)) = result {
-            tracing::warn!(%err, path = %self.state_file.display(), "cannot save which alerts were sent: the next api process will repeat them");
+            tracing::warn!(%err, path = %self.state_file.display(),
+                "cannot save which alerts were sent: the next api process will repeat them");
         }
     }
 

@@ -1,4 +1,5 @@
-//! Charts of the manager (`docs/protocol/metrics.md` §6), made from this server's own metrics, which Prometheus has collected.
+//! Charts of the manager (`docs/protocol/metrics.md` §6), made from this server's own metrics, which Prometheus has
+//! collected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,24 +45,30 @@ pub fn app_fields(node_id: u64) -> Vec<ChartField> {
         promql: format!("sum(app_{name}_count_total{node})"),
         kind: ValueKind::Integer,
     });
-    let rate = |name: String, metric: String| ChartField { name, promql: format!("sum(rate({metric}{node}[1m]))"), kind: ValueKind::Float };
+    let rate = |name: String, metric: String| ChartField {
+        name,
+        promql: format!("sum(rate({metric}{node}[1m]))"),
+        kind: ValueKind::Float,
+    };
     let frames = ["send", "sendack", "recv", "recvack", "conn", "connack"];
     let packets = frames.iter().flat_map(|frame| {
-        ["count", "bytes"].map(|unit| rate(format!("{frame}_packet_{unit}_rate"), format!("app_{frame}_packet_{unit}_total")))
+        ["count", "bytes"]
+            .map(|unit| rate(format!("{frame}_packet_{unit}_rate"), format!("app_{frame}_packet_{unit}_total")))
     });
-    let heartbeats = ["ping", "pong"]
-        .iter()
-        .flat_map(|frame| ["count", "bytes"].map(|unit| rate(format!("{frame}_packet_{unit}_rate"), format!("app_{frame}_{unit}_total"))));
+    let heartbeats = ["ping", "pong"].iter().flat_map(|frame| {
+        ["count", "bytes"].map(|unit| rate(format!("{frame}_packet_{unit}_rate"), format!("app_{frame}_{unit}_total")))
+    });
     counts.into_iter().chain(packets).chain(heartbeats).collect()
 }
 
 /// Returns the fields of `/metrics/cluster`. The fields for traffic between nodes are null on a single node.
 pub fn cluster_fields() -> Vec<ChartField> {
     let traffic = ["msg_ping", "msg", "channel_msg", "sendpacket", "msg_sync"].iter().flat_map(|traffic_kind| {
-        ["incoming_count", "incoming_bytes", "outgoing_count", "outgoing_bytes"].map(|suffix| format!("{traffic_kind}_{suffix}"))
+        ["incoming_count", "incoming_bytes", "outgoing_count", "outgoing_bytes"]
+            .map(|suffix| format!("{traffic_kind}_{suffix}"))
     });
-    let proposals =
-        ["count", "failed_count", "latency_over_500ms", "latency_under_500ms"].map(|suffix| format!("channel_propose_{suffix}"));
+    let proposals = ["count", "failed_count", "latency_over_500ms", "latency_under_500ms"]
+        .map(|suffix| format!("channel_propose_{suffix}"));
     let rate = |name: String| by_node(&format!("{name}_rate"), &format!("rate(cluster_{name}_total[1m])"));
     let active = by_node("channel_active_count", "cluster_channel_active_count");
     proposals.into_iter().chain(traffic).map(rate).chain([active]).collect()
@@ -70,14 +77,20 @@ pub fn cluster_fields() -> Vec<ChartField> {
 /// Returns the fields of `/metrics/system`, for all processes of a node together.
 pub fn system_fields() -> Vec<ChartField> {
     let mut fields: Vec<_> = ["intranet_incoming", "intranet_outgoing", "extranet_incoming", "extranet_outgoing"]
-        .map(|direction| by_node(&format!("{direction}_bytes_rate"), &format!("rate(system_{direction}_bytes_total[1m])")))
+        .map(|direction| {
+            by_node(&format!("{direction}_bytes_rate"), &format!("rate(system_{direction}_bytes_total[1m])"))
+        })
         .into();
     fields.push(by_node("memstats_alloc_bytes", "process_resident_memory_bytes"));
     fields.push(by_node("goroutines", "process_threads"));
     // Always null: there is no garbage collector.
     fields.push(by_node("gc_duration_seconds_count", "increase(go_gc_duration_seconds_count[1m])"));
     fields.push(by_node("cpu_percent", "100 * rate(process_cpu_seconds_total[1m])"));
-    fields.push(ChartField { name: "filefd_allocated".to_owned(), promql: "sum(process_open_fds)".to_owned(), kind: ValueKind::Float });
+    fields.push(ChartField {
+        name: "filefd_allocated".to_owned(),
+        promql: "sum(process_open_fds)".to_owned(),
+        kind: ValueKind::Float,
+    });
     fields
 }
 
@@ -85,8 +98,8 @@ fn by_node(name: &str, series: &str) -> ChartField {
     ChartField { name: name.to_owned(), promql: format!("sum by (id) ({series})"), kind: ValueKind::ByNode }
 }
 
-/// Returns a chart of the last `span_s` seconds (0: 300), sorted by time. If Prometheus does not answer a query, its values are missing and the log
-/// says why.
+/// Returns a chart of the last `span_s` seconds (0: 300), sorted by time. If Prometheus does not answer a query, its
+/// values are missing and the log says why.
 pub async fn query_chart(url: &str, fields: Vec<ChartField>, span_s: u64, now_s: u64) -> Vec<Value> {
     if url.is_empty() {
         return Vec::new();
@@ -101,7 +114,10 @@ pub async fn query_chart(url: &str, fields: Vec<ChartField>, span_s: u64, now_s:
     let span_s = if span_s == 0 { DEFAULT_SPAN_S } else { span_s.min(SPAN_S_MAX) };
     let responses = join_all(fields.iter().map(|field| query_range(&client, url, &field.promql, span_s, now_s))).await;
     let mut last_error = None;
-    let responses = responses.into_iter().map(|response| response.map_err(|err| last_error = Some(err)).unwrap_or_default()).collect();
+    let responses = responses
+        .into_iter()
+        .map(|response| response.map_err(|err| last_error = Some(err)).unwrap_or_default())
+        .collect();
     if let Some(err) = last_error {
         let cause = std::error::Error::source(&err).map(ToString::to_string);
         tracing::warn!(%err, cause, "trace.prometheusApiUrl does not answer");
@@ -149,7 +165,13 @@ impl From<reqwest::Error> for ChartError {
     }
 }
 
-async fn query_range(client: &Client, url: &str, promql: &str, span_s: u64, now_s: u64) -> Result<Vec<Series>, ChartError> {
+async fn query_range(
+    client: &Client,
+    url: &str,
+    promql: &str,
+    span_s: u64,
+    now_s: u64,
+) -> Result<Vec<Series>, ChartError> {
     let step = Duration::from_secs((span_s / POINTS).max(1)).as_secs().to_string();
     let query = form_urlencoded::Serializer::new(String::new())
         .append_pair("query", promql)
@@ -230,7 +252,8 @@ mod tests {
             let result = if query.contains("go_gc") {
                 json!([])
             } else if query.contains("by+%28id%29") {
-                json!([{"metric": {"id": "1"}, "values": [[20, "2"], [10, "1.5"]]}, {"metric": {}, "values": [[10, "9"]]},
+                json!([{"metric": {"id": "1"}, "values": [[20, "2"], [10, "1.5"]]},
+                    {"metric": {}, "values": [[10, "9"]]},
                        {"metric": {"id": "2"}, "values": [[10, "NaN"], [20, "3"]]}])
             } else {
                 json!([{"metric": {}, "values": [[10, "4.0"]]}])
@@ -238,7 +261,9 @@ mod tests {
             queries.lock().push(query);
             async move { json!({"status": "success", "data": {"resultType": "matrix", "result": result}}).to_string() }
         };
-        tokio::spawn(async move { axum::serve(listener, Router::new().route("/api/v1/query_range", get(handler))).await });
+        tokio::spawn(
+            async move { axum::serve(listener, Router::new().route("/api/v1/query_range", get(handler))).await },
+        );
         url
     }
 
@@ -250,7 +275,10 @@ mod tests {
         assert_eq!((system.len(), &system[0]["timestamp"]), (2, &json!(10)));
         assert_eq!(system[0]["goroutines"], json!([{"label": "1", "value": 1.5}]));
         assert_eq!(system[1]["cpu_percent"], json!([{"label": "1", "value": 2.0}, {"label": "2", "value": 3.0}]));
-        assert_eq!((&system[0]["filefd_allocated"], &system[0]["gc_duration_seconds_count"]), (&json!(4.0), &Value::Null));
+        assert_eq!(
+            (&system[0]["filefd_allocated"], &system[0]["gc_duration_seconds_count"]),
+            (&json!(4.0), &Value::Null)
+        );
         assert!(queries.lock().iter().all(|query| query.ends_with("start=400&end=1000&step=20")));
         let app = query_chart(&url, app_fields(23), 0, 1000).await;
         assert_eq!((&app[0]["conn_count"], &app[0]["pong_packet_bytes_rate"]), (&json!(4), &json!(4.0)));

@@ -1,7 +1,7 @@
 //! History of the node for the pages (`docs/storage.md` §6): about 30 series, read every 10 s and kept for a week.
 //!
-//! In a cluster, clients and their messages are also counted over all nodes. All other series belong to this node. Deliberately absent:
-//! labels and queries. Prometheus has both, and collects the same metrics.
+//! In a cluster, clients and their messages are also counted over all nodes. All other series belong to this node.
+//! Deliberately absent: labels and queries. Prometheus has both, and collects the same metrics.
 
 pub mod disk_usage;
 mod file;
@@ -89,10 +89,13 @@ impl History {
         if is_stale { None } else { inner.ring.get(FINE, inner.last_s) }
     }
 
-    /// Returns when the last values were read, by this process or the previous one. `None`: not recently. Unit: ms since 1970.
+    /// Returns when the last values were read, by this process or the previous one. `None`: not recently. Unit: ms
+    /// since 1970.
     pub(crate) fn last_sample_ms(&self) -> Option<i64> {
         let inner = self.0.lock();
-        Some(inner.last_s.max(inner.previous_last_s)).filter(|last_s| *last_s > 0).map(|last_s| i64::from(last_s) * 1000)
+        Some(inner.last_s.max(inner.previous_last_s))
+            .filter(|last_s| *last_s > 0)
+            .map(|last_s| i64::from(last_s) * 1000)
     }
 
     /// Returns when this process began to record. Unit: ms since 1970.
@@ -154,7 +157,8 @@ impl Recorder {
         meter.previous_clients = last
             .map(|(at_s, values)| (values.get(Series::Clients).into(), at_s.into()))
             .filter(|(clients, _): &(f64, f64)| !clients.is_nan());
-        *self.history.0.lock() = Inner { ring, last_s: 0, previous_last_s: last.map_or(0, |(at_s, _)| at_s), started_ms: unix_ms() };
+        *self.history.0.lock() =
+            Inner { ring, last_s: 0, previous_last_s: last.map_or(0, |(at_s, _)| at_s), started_ms: unix_ms() };
         // Rates need a first value for comparison.
         self.sample(&mut meter, started).await;
         let mut disk = [f64::NAN; 3];
@@ -188,13 +192,16 @@ impl Recorder {
         }
     }
 
-    /// Returns the disk usage of the node, the size of its disk, and the total used space on that disk. `NaN`: unknown. Unit: bytes.
+    /// Returns the disk usage of the node, the size of its disk, and the total used space on that disk. `NaN`: unknown.
+    /// Unit: bytes.
     async fn measure_disk(&self) -> [f64; 3] {
         let folders = self.disk_folders.clone();
         let task = tokio::task::spawn_blocking(move || {
             let disk_space = folders.first().and_then(|data_dir| DiskSpace::for_folder(data_dir).ok());
-            let (total_bytes, used_bytes) =
-                (disk_space.as_ref().map(|disk_space| disk_space.total_bytes), disk_space.as_ref().map(|disk_space| disk_space.used_bytes));
+            let (total_bytes, used_bytes) = (
+                disk_space.as_ref().map(|disk_space| disk_space.total_bytes),
+                disk_space.as_ref().map(|disk_space| disk_space.used_bytes),
+            );
             [disk_usage(&folders), total_bytes, used_bytes].map(|bytes| bytes.map_or(f64::NAN, |bytes| bytes as f64))
         });
         task.await.unwrap_or([f64::NAN; 3])
@@ -209,7 +216,9 @@ impl Recorder {
         let alive: Vec<InstanceName> = table.instances().filter(|row| row.is_dialable()).map(|row| row.name).collect();
         let mut values = meter.sample(&metrics, &alive, status.as_ref(), started.elapsed().as_secs_f64());
         if table.rows_on_all_nodes(Daemon::Gateway).any(|(address, _)| !address.is_local()) {
-            let result = timeout(PAGE_DEADLINE, self.monitor.connections(ConnectionsRequest { limit: 1, ..Default::default() })).await;
+            let result =
+                timeout(PAGE_DEADLINE, self.monitor.connections(ConnectionsRequest { limit: 1, ..Default::default() }))
+                    .await;
             let gateways = result.ok().and_then(Result::ok);
             let total = gateways.as_ref().map(|gateways| gateways.iter().map(|gateway| f64::from(gateway.total)).sum());
             values.set(Series::ClusterClients, total.unwrap_or(f64::NAN));

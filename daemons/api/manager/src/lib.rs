@@ -1,5 +1,6 @@
-//! The manager: pages and alerts for operators. [`pages`] serves the web pages, [`history`] keeps the node's history, [`charts`] draws metrics,
-//! [`alerts`] sends messages. The accounts of operators and the audit log of their actions are in `wk-business`.
+//! The manager: pages and alerts for operators. [`pages`] serves the web pages, [`history`] keeps the node's history,
+//! [`charts`] draws metrics, [`alerts`] sends messages. The accounts of operators and the audit log of their actions
+//! are in `wk-business`.
 
 pub mod alerts;
 pub mod charts;

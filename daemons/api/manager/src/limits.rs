@@ -15,7 +15,10 @@ pub const FORM_BYTES_MAX: usize = 256 << 10;
 pub const NAME_SEARCH_TIMEOUT: Duration = Duration::from_millis(800);
 /// Time limit of a search for a message by its id alone. When it is reached, the page offers to continue the search.
 pub const ID_SEARCH_TIMEOUT: Duration = Duration::from_millis(1_500);
-const _: () = assert!(ID_SEARCH_TIMEOUT.as_millis() < wk_business::limits::PAGE_DEADLINE.as_millis(), "the page has time for the answer");
+const _: () = assert!(
+    ID_SEARCH_TIMEOUT.as_millis() < wk_business::limits::PAGE_DEADLINE.as_millis(),
+    "the page has time for the answer"
+);
 /// Rows of a list on one page. A link leads to the next ones.
 pub const PAGE_ROWS: usize = 20;
 /// Timeout of requests for the logs or events of a support bundle.

@@ -1,8 +1,8 @@
-//! Pages for operators, below `/web` of the manager port (`docs/manager.md`). All files are embedded in the program; nothing is loaded from other
-//! hosts.
+//! Pages for operators, below `/web` of the manager port (`docs/manager.md`). All files are embedded in the program;
+//! nothing is loaded from other hosts.
 //!
-//! A page is a template in `templates/` and a file here that fills it. Parts that change carry `data-live`, and `assets/live.js` polls for their
-//! updates. Without this script, everything works except these updates.
+//! A page is a template in `templates/` and a file here that fills it. Parts that change carry `data-live`, and
+//! `assets/live.js` polls for their updates. Without this script, everything works except these updates.
 
 pub mod action_text;
 pub mod assets;
@@ -60,10 +60,10 @@ use context::PageContext;
 use control::Control;
 use overview::state_cache::StateCache;
 
-/// Content security policy: scripts, styles and images only from this server, and no inline ones. No other site may frame a page or receive its
-/// forms.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; form-action 'self'; \
-                      base-uri 'none'; frame-ancestors 'none'";
+/// Content security policy: scripts, styles and images only from this server, and no inline ones. No other site may
+/// frame a page or receive its forms.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
+    connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
 
 /// State that all pages share.
 #[derive(Clone)]
@@ -98,11 +98,13 @@ impl Pages {
     }
 }
 
-/// Creates the URL of a page from names, which may contain any characters: `path(&["users", "a/b"])` is `/web/users/a%2Fb`.
+/// Creates the URL of a page from names, which may contain any characters: `path(&["users", "a/b"])` is
+/// `/web/users/a%2Fb`.
 pub fn path(segments: &[&str]) -> String {
     // Only in queries does `+` mean a space.
-    let encode =
-        |text: &&str| form_urlencoded::byte_serialize(names::escape_segment(text).as_bytes()).collect::<String>().replace('+', "%20");
+    let encode = |text: &&str| {
+        form_urlencoded::byte_serialize(names::escape_segment(text).as_bytes()).collect::<String>().replace('+', "%20")
+    };
     format!("/web/{}", segments.iter().map(encode).collect::<Vec<_>>().join("/"))
 }
 

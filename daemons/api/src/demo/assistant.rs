@@ -1,5 +1,5 @@
-//! The demo's assistant answers with a stream message. Its text grows by one event per word, like the answer of a language model. The text explains
-//! how the server has handled the question.
+//! The demo's assistant answers with a stream message. Its text grows by one event per word, like the answer of a
+//! language model. The text explains how the server has handled the question.
 
 use std::time::Duration;
 
@@ -19,16 +19,22 @@ const WORD_INTERVAL: Duration = Duration::from_millis(55);
 texts! {
     struct Words;
 
-    reply(processes) = "Your question went through {processes} processes and was on disk before I saw it. I am no language model, only a small \
-                         program of this demo; but my answer travels as theirs do. It is one message that grows, an event for each word. Kill a \
-                         worker while I write, and no word is lost.",
-        "您的问题|经过了| {processes} |个进程，|在我|看到|之前|就已|写入|磁盘。|我不是|语言模型，|只是|演示中的|一个|小程序，|但我的|回答|与它们的|传输方式|相同：\
-         |这是|一条|不断增长的|消息，|每个词|对应|一个|事件。|在我|书写时|终止|一个|工作进程，|也不会|丢失|任何|一个词。";
+    reply(processes) = "Your question went through {processes} processes and was on disk before I saw it. I am no \
+        language model, only a small program of this demo; but my answer travels as theirs do. It is one message that \
+        grows, an event for each word. Kill a worker while I write, and no word is lost.",
+        "您的问题|经过了| {processes} |个进程，|在我|看到|之前|就已|写入|磁盘。|我不是|语言模型，\
+         |只是|演示中的|一个|小程序，|但我的|回答|与它们的|传输方式|相同：\
+         |这是|一条|不断增长的|消息，|每个词|对应|一个|事件。|在我|书写时|终止|一个|工作进程，\
+         |也不会|丢失|任何|一个词。";
 }
 
 /// Stores the stream message and starts a task that sends its text. Returns its `client_msg_no`.
 pub(super) async fn start_reply(demo: &Demo, user: &DemoUser, lang: Lang) -> Result<String, ApiError> {
-    let permit = demo.assistant_permits.clone().try_acquire_owned().map_err(|_| ApiError::Unavailable("the assistant is busy"))?;
+    let permit = demo
+        .assistant_permits
+        .clone()
+        .try_acquire_owned()
+        .map_err(|_| ApiError::Unavailable("the assistant is busy"))?;
     let message = MessageSend {
         header: SendHeader { red_dot: 1, ..SendHeader::default() },
         is_stream: 1,
@@ -40,7 +46,11 @@ pub(super) async fn start_reply(demo: &Demo, user: &DemoUser, lang: Lang) -> Res
     };
     let client_msg_no = match send(&*demo.api.node, message.clone()).await? {
         SendResponse::Channel(sent) if sent.data.reason.is_none() => sent.data.client_msg_no,
-        _ => return Err(ApiError::bad_request("a rule, a hook or a plugin of this node refuses the assistant's message")),
+        _ => {
+            return Err(ApiError::bad_request(
+                "a rule, a hook or a plugin of this node refuses the assistant's message",
+            ));
+        }
     };
     let text = Words(lang).reply(demo.api.table.get().instances().count());
     let event = MessageEvent {
@@ -61,10 +71,16 @@ pub(super) async fn start_reply(demo: &Demo, user: &DemoUser, lang: Lang) -> Res
 /// Sends each event after the previous one was answered. Only this guarantees their order.
 async fn stream_text(demo: &Demo, event: MessageEvent, text: &str) {
     let deltas = split_words(text).enumerate();
-    let deltas = deltas.map(|(i, word)| (i.to_string(), "stream.delta", serde_json::json!({ "kind": "text", "delta": word })));
+    let deltas =
+        deltas.map(|(i, word)| (i.to_string(), "stream.delta", serde_json::json!({ "kind": "text", "delta": word })));
     let close_event = ("end".to_owned(), "stream.close", serde_json::json!({ "end_reason": 0 }));
     for (id, event_type, payload) in deltas.chain([close_event]) {
-        let event = MessageEvent { event_id: id, event_type: event_type.to_owned(), payload: Json(payload.to_string()), ..event.clone() };
+        let event = MessageEvent {
+            event_id: id,
+            event_type: event_type.to_owned(),
+            payload: Json(payload.to_string()),
+            ..event.clone()
+        };
         if let Err(err) = append(&*demo.api.node, event).await {
             tracing::warn!(%err, "the demo's assistant stops in mid-sentence");
             return;
@@ -86,7 +102,10 @@ mod tests {
     fn split_words_preserves_the_text() {
         for lang in [Lang::English, Lang::Chinese] {
             let text = Words(lang).reply(7);
-            assert!(split_words(&text).count() > 30 && split_words(&text).collect::<String>() == text.replace('|', ""), "{text}");
+            assert!(
+                split_words(&text).count() > 30 && split_words(&text).collect::<String>() == text.replace('|', ""),
+                "{text}"
+            );
         }
         assert!(Words(Lang::Chinese).reply(7).replace('|', "").contains("经过了 7 个进程，"));
     }

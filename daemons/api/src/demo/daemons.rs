@@ -23,8 +23,13 @@ use super::{Demo, DemoUser};
 use crate::limits::{DEMO_DOWNTIME_MAX_S, DEMO_PING_INTERVAL, DEMO_RELAY_IDLE_TIMEOUT};
 
 /// The daemons, in the order in which a message passes through them.
-const PIPELINE_DAEMONS: [Daemon; 5] =
-    [Daemon::Gateway, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel), Daemon::Cluster, Daemon::Worker(Pool::Push)];
+const PIPELINE_DAEMONS: [Daemon; 5] = [
+    Daemon::Gateway,
+    Daemon::Worker(Pool::User),
+    Daemon::Worker(Pool::Channel),
+    Daemon::Cluster,
+    Daemon::Worker(Pool::Push),
+];
 
 /// State of one daemon, over all its processes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -44,8 +49,9 @@ struct DaemonStatus {
 /// Returns the new states of the daemons.
 fn daemon_statuses(previous: &[DaemonStatus], table: &Table, now: Instant) -> Vec<DaemonStatus> {
     let status_of = |(i, daemon): (usize, Daemon)| {
-        let (ready, total) =
-            table.instances_of(daemon).fold((0, 0), |(ready, total), row| (ready + usize::from(row.state == RowState::Ready), total + 1));
+        let (ready, total) = table
+            .instances_of(daemon)
+            .fold((0, 0), |(ready, total), row| (ready + usize::from(row.state == RowState::Ready), total + 1));
         let (last, is_all_ready) = (previous.get(i), ready == total && total > 0);
         let (down_since, outage_ms) = match last.and_then(|last| last.down_since) {
             Some(down_since) if is_all_ready => (None, Some((now - down_since).as_millis())),
@@ -67,16 +73,20 @@ pub(super) fn stopped_daemons(table: &Table) -> String {
     stopped.map(|daemon| daemon.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-/// Sends the states now and after each change, over a WebSocket. Plain HTTP would use one of the six connections that a browser has for all its tabs.
+/// Sends the states now and after each change, over a WebSocket. Plain HTTP would use one of the six connections that a
+/// browser has for all its tabs.
 ///
-/// A plain HTTP request gets the states once. It comes from a page behind a proxy without WebSockets, or from a page of version 0.1.
+/// A plain HTTP request gets the states once. It comes from a page behind a proxy without WebSockets, or from a page of
+/// version 0.1.
 pub(super) async fn watch(State(demo): State<Demo>, _: DemoUser, mut request: Request) -> Response {
     let mut table = demo.api.table.clone();
     let (response, socket) = match accept_upgrade(&mut request) {
         Ok(upgrade) => upgrade,
         Err(_) => return single_event(&daemon_statuses(&[], &table.get(), Instant::now())),
     };
-    let Ok(permit) = demo.stream_permits.clone().try_acquire_owned() else { return StatusCode::TOO_MANY_REQUESTS.into_response() };
+    let Ok(permit) = demo.stream_permits.clone().try_acquire_owned() else {
+        return StatusCode::TOO_MANY_REQUESTS.into_response();
+    };
     let stop = demo.stop.clone();
     demo.tasks.spawn(async move {
         let _permit = permit;
@@ -117,11 +127,12 @@ async fn stream_statuses(mut socket: PageSocket, table: &mut TableWatch) -> Resu
     }
 }
 
-/// Pool of workers that the request names. `None`: it is no such pool, or the configuration does not let visitors kill workers.
+/// Pool of workers that the request names. `None`: it is no such pool, or the configuration does not let visitors kill
+/// workers.
 fn killable_pool(demo: &Demo, user: &DemoUser) -> Option<Daemon> {
-    PIPELINE_DAEMONS
-        .into_iter()
-        .find(|daemon| demo.config.allow_kill && matches!(daemon, Daemon::Worker(_)) && daemon.to_string() == user.param("part"))
+    PIPELINE_DAEMONS.into_iter().find(|daemon| {
+        demo.config.allow_kill && matches!(daemon, Daemon::Worker(_)) && daemon.to_string() == user.param("part")
+    })
 }
 
 /// The name under which the supervisor records the commands of visitors.
@@ -132,8 +143,11 @@ fn visitor_operator() -> Operator {
 /// Restarts a killed pool of workers now, instead of after the time that [`kill`] has set.
 pub(super) async fn revive(State(demo): State<Demo>, user: DemoUser) -> StatusCode {
     let Some(worker) = killable_pool(&demo, &user) else { return StatusCode::FORBIDDEN };
-    match timeout(PAGE_DEADLINE, demo.supervisor.client_for(&visitor_operator()).reset(NamesRequest { names: vec![worker.to_string()] }))
-        .await
+    match timeout(
+        PAGE_DEADLINE,
+        demo.supervisor.client_for(&visitor_operator()).reset(NamesRequest { names: vec![worker.to_string()] }),
+    )
+    .await
     {
         Ok(Ok(reply)) if reply.get_ref().code == 0 => StatusCode::NO_CONTENT,
         failure => {
@@ -147,8 +161,8 @@ pub(super) async fn revive(State(demo): State<Demo>, user: DemoUser) -> StatusCo
 pub(super) async fn kill(State(demo): State<Demo>, user: DemoUser) -> Response {
     let Some(worker) = killable_pool(&demo, &user) else { return StatusCode::FORBIDDEN.into_response() };
     let names = vec![worker.to_string()];
-    // Restart after a fixed pause, and reset the count of failures. Otherwise the backoff would grow with each kill, as it does after
-    // crashes.
+    // Restart after a fixed pause, and reset the count of failures. Otherwise the backoff would grow with each kill, as
+    // it does after crashes.
     let seconds = user.param("seconds").parse::<u64>().unwrap_or(0).min(DEMO_DOWNTIME_MAX_S);
     let kill_request = async {
         let mut supervisor = demo.supervisor.client_for(&visitor_operator());
@@ -172,7 +186,11 @@ mod tests {
     use super::*;
 
     fn table(states: &[(&str, State)]) -> Table {
-        let instance = |(name, state): &(&str, State)| Instance { name: (*name).into(), state: (*state).into(), ..Instance::default() };
+        let instance = |(name, state): &(&str, State)| Instance {
+            name: (*name).into(),
+            state: (*state).into(),
+            ..Instance::default()
+        };
         Table::from(ProtoTable { epoch: 1, instances: states.iter().map(instance).collect(), ..ProtoTable::default() })
     }
 
@@ -180,19 +198,24 @@ mod tests {
     fn stopped_daemon_is_not_reported_as_recovered() {
         let (now, name) = (Instant::now(), "worker.channel@0");
         let channel_worker = |statuses: &[DaemonStatus]| {
-            statuses.iter().find(|status| status.name == "worker.channel").map(|status| (status.ready, status.of, status.back_after))
+            statuses
+                .iter()
+                .find(|status| status.name == "worker.channel")
+                .map(|status| (status.ready, status.of, status.back_after))
         };
         let ready = daemon_statuses(&[], &table(&[(name, State::Ready)]), now);
         assert_eq!(channel_worker(&ready), Some((1, 1, None)));
         let draining = daemon_statuses(&ready, &table(&[(name, State::Draining)]), now);
         let stopped = daemon_statuses(&draining, &table(&[]), now + std::time::Duration::from_millis(20));
         assert_eq!(channel_worker(&stopped), Some((0, 0, None)));
-        let others = ["api@0", "gateway@0", "worker.user@0", "cluster@0", "worker.push@0"].map(|name| (name, State::Ready));
+        let others =
+            ["api@0", "gateway@0", "worker.user@0", "cluster@0", "worker.push@0"].map(|name| (name, State::Ready));
         assert_eq!(
             (super::stopped_daemons(&table(&others)), super::stopped_daemons(&table(&[]))),
             ("worker.channel".to_owned(), String::new())
         );
-        let recovered = daemon_statuses(&stopped, &table(&[(name, State::Ready)]), now + std::time::Duration::from_secs(3));
+        let recovered =
+            daemon_statuses(&stopped, &table(&[(name, State::Ready)]), now + std::time::Duration::from_secs(3));
         assert_eq!(channel_worker(&recovered), Some((1, 1, Some(3_000))));
     }
 }

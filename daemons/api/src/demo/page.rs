@@ -32,8 +32,11 @@ texts! {
     struct Words;
 
     demo_title = "Chat demo", "聊天演示";
-    demo_lead = "An instant-messaging server, and two people who use it. Write, then take parts of it away.", "一个即时通讯服务器和它的两个用户。先聊天，再拿掉服务器的一部分。";
-    demo_lead_no_kill = "An instant-messaging server, and two people who use it. Both are real clients; write something.", "一个即时通讯服务器和它的两个用户。两边都是真实的客户端，写点什么吧。";
+    demo_lead = "An instant-messaging server, and two people who use it. Write, then take parts of it away.",
+        "一个即时通讯服务器和它的两个用户。先聊天，再拿掉服务器的一部分。";
+    demo_lead_no_kill =
+        "An instant-messaging server, and two people who use it. Both are real clients; write something.",
+        "一个即时通讯服务器和它的两个用户。两边都是真实的客户端，写点什么吧。";
     manager = "Manager", "管理";
     view = "View", "视图";
     server = "Server", "服务器";
@@ -47,13 +50,18 @@ texts! {
     try_app = "Use it in your app", "用到你的应用里";
     keep_down = "Leave it dead for 5 s", "保持终止 5 秒";
     outage_timeline = "The last message while a part was dead", "部分进程终止期间的最后一条消息";
-    phone_hint = "Point its camera here. Whoever has this picture is Ben until tomorrow.", "用手机相机扫描。拥有此图的人在明天之前都是 Ben。";
+    phone_hint = "Point its camera here. Whoever has this picture is Ben until tomorrow.",
+        "用手机相机扫描。拥有此图的人在明天之前都是 Ben。";
     qr_code_alt = "QR code with the address of this page for Ben", "Ben 页面地址的二维码";
-    phone_unreachable = "Set demo.addr to 0.0.0.0:5172 and restart. Then open this page by the address that the machine has in your network: a phone does not reach it by the name in the address bar.",
-        "请将 demo.addr 设为 0.0.0.0:5172 并重启，然后用本机在网络中的地址打开此页：手机无法通过地址栏中的名称访问本机。";
-    app_hint = "This is Ann, with her address and token: run it with Node.js 22 or in the console of a browser, and Ben hears from her.",
+    phone_unreachable = "Set demo.addr to 0.0.0.0:5172 and restart. Then open this page by the address that the \
+        machine has in your network: a phone does not reach it by the name in the address bar.",
+        "请将 demo.addr 设为 0.0.0.0:5172 并重启，然后用本机在网络中的地址打开此页：\
+         手机无法通过地址栏中的名称访问本机。";
+    app_hint = "This is Ann, with her address and token: run it with Node.js 22 or in the console of a browser, and \
+        Ben hears from her.",
         "这就是 Ann，地址和令牌已填好：在 Node.js 22 或浏览器控制台中运行，Ben 就会收到消息。";
-    app_guide = "The guide docs/app.md builds a chat app in twelve steps, with an SDK:", "指南 docs/app.md 用十二步和一个 SDK 搭建聊天应用：";
+    app_guide = "The guide docs/app.md builds a chat app in twelve steps, with an SDK:",
+        "指南 docs/app.md 用十二步和一个 SDK 搭建聊天应用：";
     app_docs = "HTTP API", "HTTP API 文档";
     close = "Close", "关闭";
     copy = "Copy", "复制";
@@ -61,13 +69,19 @@ texts! {
     conversations = "Conversations", "会话";
     write_a_message = "Write a message", "写消息";
     send = "Send", "发送";
-    session_limit = "The demo has reached its limit of visitors for now. Please come back later.", "试用人数已达上限，请稍后再来。";
+    session_limit = "The demo has reached its limit of visitors for now. Please come back later.",
+        "试用人数已达上限，请稍后再来。";
     visitor_limit = "You have reached today's limit of demo sessions. The tabs that are already open continue to work.",
         "你今天打开演示的次数已达上限，无法再新建。已打开的标签页可继续使用。";
-    disk_full = "The disk of the server is nearly full, so the demo cannot begin. Free some space, then load the page again.", "服务器磁盘空间不足，演示无法开始。请释放空间后重新加载页面。";
-    start_failed = "The demo could not start: see the log of the api. Fix the cause, then reload the page.", "演示未能开始：原因见 api 日志。处理后请重新加载页面。";
-    daemon_stopped = "is stopped. The demo begins by itself when it runs again.", "已停止。恢复运行后，演示会自动开始。";
-    needs_script = "Both people are programs in this page: switch JavaScript on to meet them.", "两个人都是本页中的程序：请启用 JavaScript。";
+    disk_full =
+        "The disk of the server is nearly full, so the demo cannot begin. Free some space, then load the page again.",
+        "服务器磁盘空间不足，演示无法开始。请释放空间后重新加载页面。";
+    start_failed = "The demo could not start: see the log of the api. Fix the cause, then reload the page.",
+        "演示未能开始：原因见 api 日志。处理后请重新加载页面。";
+    daemon_stopped = "is stopped. The demo begins by itself when it runs again.",
+        "已停止。恢复运行后，演示会自动开始。";
+    needs_script = "Both people are programs in this page: switch JavaScript on to meet them.",
+        "两个人都是本页中的程序：请启用 JavaScript。";
 }
 
 #[derive(Template)]
@@ -95,10 +109,14 @@ fn assets_version() -> u64 {
     ASSETS.iter().chain(find_asset("style.css")).fold(0, |hash, asset| hash.rotate_left(1) ^ fnv1a64(asset.bytes))
 }
 
-/// Host name or address that the browser has used, without the port. `None`: it has characters that are not safe in a header.
+/// Host name or address that the browser has used, without the port. `None`: it has characters that are not safe in a
+/// header.
 fn request_host(headers: &HeaderMap) -> Option<&str> {
     let host = headers.get(header::HOST)?.to_str().ok()?;
-    let name = host.rsplit_once(':').filter(|(_, port)| port.bytes().all(|b| b.is_ascii_digit())).map_or(host, |(name, _)| name);
+    let name = host
+        .rsplit_once(':')
+        .filter(|(_, port)| port.bytes().all(|b| b.is_ascii_digit()))
+        .map_or(host, |(name, _)| name);
     let is_safe_byte = |b: u8| b.is_ascii_alphanumeric() || b"-._:[]".contains(&b);
     (!name.is_empty() && name.bytes().all(is_safe_byte)).then_some(name)
 }
@@ -109,20 +127,24 @@ pub(super) async fn index(State(demo): State<Demo>, request: Request<axum::body:
     let host = request_host(&parts.headers);
     let ws_url = host.map(|host| format!("ws://{host}:{}", demo.config.gateway.port())).unwrap_or_default();
     let manager_url = match (config.monitoring.manager_on, config.monitoring.manager_addr.rsplit_once(':'), host) {
-        (true, Some(_), _) if config.monitoring.manager_addr.starts_with("http") => config.monitoring.manager_addr.clone(),
+        (true, Some(_), _) if config.monitoring.manager_addr.starts_with("http") => {
+            config.monitoring.manager_addr.clone()
+        }
         (true, Some((_, port)), Some(host)) if !visitor.is_https => format!("http://{host}:{port}/web/"),
         _ => String::new(),
     };
     // Leave out an address with characters that have a meaning in the content security policy.
     let wss_url = Some(&*config.wss_addr).filter(|wss_url| !wss_url.contains([';', ',', ' '])).unwrap_or_default();
     let csp = format!(
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self' {ws_url} {wss_url}; base-uri 'none'; \
-         form-action 'none'; frame-ancestors 'none'"
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self' {ws_url} \
+         {wss_url}; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     );
-    // Browsers cannot send the manager token, and a visitor on another machine cannot reach an address that is open to this machine only.
+    // Browsers cannot send the manager token, and a visitor on another machine cannot reach an address that is open to
+    // this machine only.
     let (api_url, is_local_visitor) =
         (&config.monitoring.api_url, host.is_some_and(|host| host == "localhost" || host.starts_with("127.")));
-    let has_public_docs = !config.is_release_mode && config.manager_token.is_empty() && (is_local_visitor || !api_url.contains("//127."));
+    let has_public_docs =
+        !config.is_release_mode && config.manager_token.is_empty() && (is_local_visitor || !api_url.contains("//127."));
     let docs_url = if has_public_docs { format!("{api_url}/docs/") } else { String::new() };
     let page = DemoPage {
         t: Words(visitor.t),
@@ -173,9 +195,12 @@ mod tests {
             let headers = HeaderMap::from_iter([(header::HOST, HeaderValue::from_static(text))]);
             request_host(&headers).map(str::to_owned)
         };
-        for (text, name) in
-            [("im.example.com", "im.example.com"), ("127.0.0.1:5172", "127.0.0.1"), ("[::1]:5172", "[::1]"), ("[::1]", "[::1]")]
-        {
+        for (text, name) in [
+            ("im.example.com", "im.example.com"),
+            ("127.0.0.1:5172", "127.0.0.1"),
+            ("[::1]:5172", "[::1]"),
+            ("[::1]", "[::1]"),
+        ] {
             assert_eq!(host_of(text).as_deref(), Some(name));
         }
         assert_eq!((host_of("a; script-src *"), host_of("a *"), host_of("")), (None, None, None));

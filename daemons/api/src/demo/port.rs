@@ -22,7 +22,8 @@ pub(crate) async fn open(addr: Option<SocketAddr>) -> TcpListener {
             }
             Err(err) if !has_warned && started.elapsed() >= DEMO_BIND_WARN_AFTER => {
                 (has_warned, delay) = (true, long_delay);
-                tracing::warn!(%addr, %err, "the chat demo waits for its port: set demo.addr to a free one, or demo.on to false");
+                tracing::warn!(%addr, %err,
+                    "the chat demo waits for its port: set demo.addr to a free one, or demo.on to false");
             }
             Err(err) => tracing::debug!(%addr, %err, "the demo's port is taken"),
         }

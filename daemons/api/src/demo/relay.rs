@@ -1,7 +1,8 @@
-//! `/chatdemo/ws`: relays the page's WebSocket to the gateway, for pages that can reach only the demo's port, for example behind a proxy with TLS.
+//! `/chatdemo/ws`: relays the page's WebSocket to the gateway, for pages that can reach only the demo's port, for
+//! example behind a proxy with TLS.
 //!
-//! The gateway's own port may not be public, so the relay serves only users of the session: the first message has to log in one of them. The
-//! gateway accepts no second login on a connection.
+//! The gateway's own port may not be public, so the relay serves only users of the session: the first message has to
+//! log in one of them. The gateway accepts no second login on a connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +30,9 @@ pub(super) async fn open(State(demo): State<Demo>, user: DemoUser, mut request: 
         Ok(upgrade) => upgrade,
         Err(status) => return status.into_response(),
     };
-    let Ok(permit) = demo.relay_permits.clone().try_acquire_owned() else { return StatusCode::TOO_MANY_REQUESTS.into_response() };
+    let Ok(permit) = demo.relay_permits.clone().try_acquire_owned() else {
+        return StatusCode::TOO_MANY_REQUESTS.into_response();
+    };
     let gateway = match timeout(DEMO_DIAL_DEADLINE, dial(demo.config.gateway, demo.config.needs_proxy_header)).await {
         Ok(Ok(gateway)) => gateway,
         failure => {
@@ -72,16 +75,20 @@ async fn relay(mut page: PageSocket, mut gateway_socket: GatewaySocket, session_
         match (message?, from_page) {
             (Message::Ping(_) | Message::Pong(_), _) => {}
             (Message::Close(_), _) => break,
-            (message, true) => timeout(DEMO_RELAY_IDLE_TIMEOUT, gateway_socket.send(message)).await.map_err(io::Error::from)??,
-            (message, false) => timeout(DEMO_RELAY_IDLE_TIMEOUT, page.send(message)).await.map_err(io::Error::from)??,
+            (message, true) => {
+                timeout(DEMO_RELAY_IDLE_TIMEOUT, gateway_socket.send(message)).await.map_err(io::Error::from)??
+            }
+            (message, false) => {
+                timeout(DEMO_RELAY_IDLE_TIMEOUT, page.send(message)).await.map_err(io::Error::from)??
+            }
         }
     }
     let (page_closed, gateway_closed) = tokio::join!(page.close(None), gateway_socket.close(None));
     page_closed.and(gateway_closed)
 }
 
-/// Returns the message if it is a `connect` of a user of this session. It is serialized again, which drops duplicate fields, so the gateway
-/// sees only what was checked.
+/// Returns the message if it is a `connect` of a user of this session. It is serialized again, which drops duplicate
+/// fields, so the gateway sees only what was checked.
 fn checked_login(message: &Message, session_id: &str) -> Option<Message> {
     let Message::Text(text) = message else { return None };
     let request: serde_json::Value = serde_json::from_str(text).ok()?;
@@ -99,7 +106,10 @@ mod tests {
         let session_id = "0123456789ab";
         let check = |text: &str| checked_login(&Message::text(text), session_id);
         let duplicate_uid = r#"{"method":"connect","params":{"uid":"ann","uid":"demo-ann-0123456789ab"}}"#;
-        assert_eq!(check(duplicate_uid), Some(Message::text(r#"{"method":"connect","params":{"uid":"demo-ann-0123456789ab"}}"#)));
+        assert_eq!(
+            check(duplicate_uid),
+            Some(Message::text(r#"{"method":"connect","params":{"uid":"demo-ann-0123456789ab"}}"#))
+        );
         for text in [
             r#"{"method":"connect","id":"1","params":{"uid":"ann"}}"#,
             r#"{"method":"connect","id":"1","params":{"uid":"demo-ann-ba9876543210"}}"#,

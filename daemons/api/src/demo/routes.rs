@@ -1,4 +1,5 @@
-//! Routes of the demo that do the work of an application's backend: new users, histories, conversations, edits, read positions.
+//! Routes of the demo that do the work of an application's backend: new users, histories, conversations, edits, read
+//! positions.
 //!
 //! User and channel always come from the session of the key, never from the body of a request.
 
@@ -12,7 +13,8 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::time::timeout;
 use wk_business::dto::{
-    ChannelName, ConversationsOfChannels, CountReaders, Decode, MessageSync, MessageUpdate, MessageUpdates, SetUnread, decode,
+    ChannelName, ConversationsOfChannels, CountReaders, Decode, MessageSync, MessageUpdate, MessageUpdates, SetUnread,
+    decode,
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
@@ -104,7 +106,10 @@ fn requested_channel(user: &DemoUser) -> Result<ChannelName, ApiError> {
 pub(super) async fn conversations(State(demo): State<Demo>, user: DemoUser) -> HandlerResult {
     let channels = NAMES.into_iter().filter(|peer| *peer != user.role).map(|peer| channel_with(&user, peer)).collect();
     let request = ConversationsOfChannels { uid: user.uid(), channels, msg_count: DEMO_HISTORY_MAX / 2 };
-    Ok(json_response(StatusCode::OK, &conversations::sync_channels(&*demo.api.node, &demo.api.read_permits, request).await?))
+    Ok(json_response(
+        StatusCode::OK,
+        &conversations::sync_channels(&*demo.api.node, &demo.api.read_permits, request).await?,
+    ))
 }
 
 /// Returns messages from a sequence on, oldest first.
@@ -132,15 +137,22 @@ pub(super) async fn mark_read_by_assistant(State(demo): State<Demo>, user: DemoU
     read_up_to(&demo, make_id(ASSISTANT, &user.session), channel_with(&user, TEAM), &user).await
 }
 
-async fn read_up_to(demo: &Demo, uid: String, ChannelName { channel_id, channel_type }: ChannelName, user: &DemoUser) -> HandlerResult {
-    let request = SetUnread { uid, channel_id, channel_type, unread: 0, read_to_msg_seq: user.param("to").parse().ok() };
+async fn read_up_to(
+    demo: &Demo,
+    uid: String,
+    ChannelName { channel_id, channel_type }: ChannelName,
+    user: &DemoUser,
+) -> HandlerResult {
+    let request =
+        SetUnread { uid, channel_id, channel_type, unread: 0, read_to_msg_seq: user.param("to").parse().ok() };
     Ok(json_response(StatusCode::OK, &conversations::set_unread(&*demo.api.node, request).await?))
 }
 
 /// Decodes a body of the business API. It may be as large as a frame, because an edit carries a whole message.
 async fn decode_body<T: Decode>(body: Body) -> Result<T, ApiError> {
     let bytes = timeout(REQUEST_DEADLINE, to_bytes(body, DEMO_FRAME_BYTES_MAX)).await;
-    let bytes = bytes.map_err(|_| ApiError::Unavailable("the body did not arrive in time"))?.map_err(|_| ApiError::TooLarge)?;
+    let bytes =
+        bytes.map_err(|_| ApiError::Unavailable("the body did not arrive in time"))?.map_err(|_| ApiError::TooLarge)?;
     decode(&bytes).map_err(|err| ApiError::from(err).with_code())
 }
 
@@ -149,13 +161,17 @@ pub(super) async fn update_message(State(demo): State<Demo>, user: DemoUser, bod
     let (ChannelName { channel_id, channel_type }, uid) = (requested_channel(&user)?, user.uid());
     let request = MessageUpdate { login_uid: uid.clone(), channel_id, channel_type, ..decode_body(body).await? };
     let author = Author { uid: &uid, edit_window: Duration::from_secs(DEMO_SESSION_TTL_S.unsigned_abs()) };
-    Ok(json_response(StatusCode::OK, &edits::update(&*demo.api.node, request, Some(author)).await.map_err(ApiError::with_code)?))
+    Ok(json_response(
+        StatusCode::OK,
+        &edits::update(&*demo.api.node, request, Some(author)).await.map_err(ApiError::with_code)?,
+    ))
 }
 
 /// `POST /channel/messageupdates`: returns the messages that were edited after a cursor.
 pub(super) async fn list_updates(State(demo): State<Demo>, user: DemoUser, body: Body) -> HandlerResult {
     let ChannelName { channel_id, channel_type } = requested_channel(&user)?;
-    let request = MessageUpdates { login_uid: user.uid(), channel_id, channel_type, limit: 0, ..decode_body(body).await? };
+    let request =
+        MessageUpdates { login_uid: user.uid(), channel_id, channel_type, limit: 0, ..decode_body(body).await? };
     Ok(json_response(StatusCode::OK, &edits::list(&*demo.api.node, request).await?))
 }
 

@@ -1,7 +1,7 @@
 //! Keeps the demo sessions in a file, so that each is removed in time, even after restarts.
 //!
-//! While this process replaces the previous one, both may write the file. So each change is made under a lock and on the current content of the file.
-//! A session that is not in memory is looked up in the file.
+//! While this process replaces the previous one, both may write the file. So each change is made under a lock and on
+//! the current content of the file. A session that is not in memory is looked up in the file.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,7 +12,9 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::limits::{DEMO_RATE_WINDOW, DEMO_SESSION_TTL_S, DEMO_SESSIONS_MAX, DEMO_VISITOR_SESSIONS_MAX, DEMO_WINDOW_REQUESTS_MAX};
+use crate::limits::{
+    DEMO_RATE_WINDOW, DEMO_SESSION_TTL_S, DEMO_SESSIONS_MAX, DEMO_VISITOR_SESSIONS_MAX, DEMO_WINDOW_REQUESTS_MAX,
+};
 
 /// The sessions, by their ids.
 #[derive(Debug)]
@@ -46,11 +48,14 @@ pub(super) enum AddError {
     Write(#[from] io::Error),
 }
 
-/// Key by which the sessions of one visitor are counted: an IPv4 address, or an IPv6 network of the size that a household gets (/56). `None`: many
-/// visitors may share the address, for example behind a proxy that does not name its clients, or the bridge of a container.
+/// Key by which the sessions of one visitor are counted: an IPv4 address, or an IPv6 network of the size that a
+/// household gets (/56). `None`: many visitors may share the address, for example behind a proxy that does not name its
+/// clients, or the bridge of a container.
 pub(super) fn visitor_key(addr: IpAddr) -> Option<IpAddr> {
     match addr.to_canonical() {
-        IpAddr::V4(v4) => (!(v4.is_loopback() || v4.is_private() || v4.is_link_local() || v4.is_unspecified())).then_some(v4.into()),
+        IpAddr::V4(v4) => {
+            (!(v4.is_loopback() || v4.is_private() || v4.is_link_local() || v4.is_unspecified())).then_some(v4.into())
+        }
         IpAddr::V6(v6) => {
             let network = v6.to_bits() & (u128::MAX << (128 - 56));
             (!(v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local() || v6.is_unspecified()))
@@ -72,7 +77,8 @@ impl Sessions {
         match self.read_file() {
             Ok(stored) => merge_stored(&mut self.by_id.lock(), stored),
             Err(err) => {
-                tracing::warn!(%err, file = %self.file.display(), "cannot read the demo sessions: users of expired sessions might not be deleted")
+                tracing::warn!(%err, file = %self.file.display(),
+                    "cannot read the demo sessions: users of expired sessions might not be deleted")
             }
         }
     }
@@ -86,7 +92,9 @@ impl Sessions {
             if sessions.len() >= DEMO_SESSIONS_MAX {
                 return Err(AddError::TotalLimit);
             }
-            if visitor.is_some() && sessions.values().filter(|sessions| sessions.visitor == visitor).count() >= DEMO_VISITOR_SESSIONS_MAX {
+            if visitor.is_some()
+                && sessions.values().filter(|sessions| sessions.visitor == visitor).count() >= DEMO_VISITOR_SESSIONS_MAX
+            {
                 return Err(AddError::VisitorLimit);
             }
             sessions.insert(id.to_owned(), Session { created_at_s: now_s, visitor, rate_window: None });
@@ -119,7 +127,11 @@ impl Sessions {
     /// Returns the expired sessions.
     pub(super) fn expired(&self, now_s: i64) -> Vec<String> {
         let sessions = self.by_id.lock();
-        sessions.iter().filter(|(_, sessions)| now_s >= sessions.created_at_s + DEMO_SESSION_TTL_S).map(|(id, _)| id.clone()).collect()
+        sessions
+            .iter()
+            .filter(|(_, sessions)| now_s >= sessions.created_at_s + DEMO_SESSION_TTL_S)
+            .map(|(id, _)| id.clone())
+            .collect()
     }
 
     /// Counts a request of a session. `None`: the session does not exist, `false`: it has made too many requests.
@@ -129,7 +141,8 @@ impl Sessions {
         }
         let mut sessions = self.by_id.lock();
         let rate_window = &mut sessions.get_mut(id)?.rate_window;
-        let (since, count) = rate_window.filter(|(since, _)| now.duration_since(*since) < DEMO_RATE_WINDOW).unwrap_or((now, 0));
+        let (since, count) =
+            rate_window.filter(|(since, _)| now.duration_since(*since) < DEMO_RATE_WINDOW).unwrap_or((now, 0));
         *rate_window = Some((since, count.saturating_add(1)));
         Some(count < DEMO_WINDOW_REQUESTS_MAX)
     }
@@ -139,7 +152,8 @@ impl Sessions {
         if let Some(folder) = self.file.parent() {
             fs::create_dir_all(folder)?;
         }
-        // The lock is a separate file, which is never replaced. It is released when this function returns or the process dies.
+        // The lock is a separate file, which is never replaced. It is released when this function returns or the
+        // process dies.
         let lock = File::create(self.file.with_extension("lock"))?;
         lock.lock()?;
         let stored = self.read_file()?;
@@ -147,7 +161,10 @@ impl Sessions {
             let mut sessions = self.by_id.lock();
             merge_stored(&mut sessions, stored);
             let result = mutate(&mut sessions);
-            (result, sessions.iter().map(|(id, sessions)| format!("{id} {}\n", sessions.created_at_s)).collect::<String>())
+            (
+                result,
+                sessions.iter().map(|(id, sessions)| format!("{id} {}\n", sessions.created_at_s)).collect::<String>(),
+            )
         };
         let temp_path = self.file.with_extension("new");
         let mut file = File::create(&temp_path)?;
@@ -163,13 +180,15 @@ impl Sessions {
             Err(err) if err.kind() == io::ErrorKind::NotFound => String::new(),
             text => text?,
         };
-        let line = |line: &str| line.split_once(' ').and_then(|(id, created_at)| Some((id.to_owned(), created_at.parse().ok()?)));
+        let line = |line: &str| {
+            line.split_once(' ').and_then(|(id, created_at)| Some((id.to_owned(), created_at.parse().ok()?)))
+        };
         Ok(text.lines().filter_map(line).collect())
     }
 }
 
-/// Merges the sessions from the file into `sessions`. Sessions that are missing in the file stay in memory. The other process removes only expired
-/// sessions, so this process will remove them too at its next cleanup.
+/// Merges the sessions from the file into `sessions`. Sessions that are missing in the file stay in memory. The other
+/// process removes only expired sessions, so this process will remove them too at its next cleanup.
 fn merge_stored(sessions: &mut BTreeMap<String, Session>, stored: Vec<(String, i64)>) {
     for (id, created_at_s) in stored {
         sessions.entry(id).or_insert(Session { created_at_s, visitor: None, rate_window: None });
@@ -194,7 +213,10 @@ mod tests {
         sessions.expire("c").unwrap();
         let sessions = Sessions::open(folder.path());
         assert_eq!(sessions.expired(DEMO_SESSION_TTL_S), ["c"]);
-        assert_eq!((sessions.count_request("a", Instant::now()), sessions.count_request("b", Instant::now())), (None, Some(true)));
+        assert_eq!(
+            (sessions.count_request("a", Instant::now()), sessions.count_request("b", Instant::now())),
+            (None, Some(true))
+        );
     }
 
     #[test]
@@ -206,13 +228,19 @@ mod tests {
         new.add("first", None, 2).unwrap();
         old.remove("late").unwrap();
         let next = Sessions::open(folder.path());
-        assert_eq!((next.count_request("first", Instant::now()), next.count_request("late", Instant::now())), (Some(true), None));
+        assert_eq!(
+            (next.count_request("first", Instant::now()), next.count_request("late", Instant::now())),
+            (Some(true), None)
+        );
         std::thread::scope(|scope| {
             for (sessions, name) in [(&old, "old"), (&new, "new")] {
                 scope.spawn(move || (0..20).for_each(|n| sessions.add(&format!("{name}{n}"), None, 3).unwrap()));
             }
         });
-        assert_eq!(Sessions::open(folder.path()).expired(i64::MAX).iter().filter(|id| id.starts_with(['o', 'n'])).count(), 40);
+        assert_eq!(
+            Sessions::open(folder.path()).expired(i64::MAX).iter().filter(|id| id.starts_with(['o', 'n'])).count(),
+            40
+        );
     }
 
     #[test]
@@ -238,7 +266,8 @@ mod tests {
 
     #[test]
     fn visitor_key_groups_ipv6_by_56_and_skips_private_addresses() {
-        let key_of = |text: &str| visitor_key(text.parse().unwrap()).map(|network| network.to_string()).unwrap_or_default();
+        let key_of =
+            |text: &str| visitor_key(text.parse().unwrap()).map(|network| network.to_string()).unwrap_or_default();
         for (addr, network) in [
             ("203.0.113.7", "203.0.113.7"),
             ("::ffff:203.0.113.7", "203.0.113.7"),
@@ -248,7 +277,9 @@ mod tests {
         ] {
             assert_eq!(key_of(addr), network, "{addr}");
         }
-        for shared in ["127.0.0.1", "::1", "0.0.0.0", "172.17.0.1", "10.1.2.3", "fd00::1", "fe80::1", "::ffff:192.168.0.9"] {
+        for shared in
+            ["127.0.0.1", "::1", "0.0.0.0", "172.17.0.1", "10.1.2.3", "fd00::1", "fe80::1", "::ffff:192.168.0.9"]
+        {
             assert_eq!(key_of(shared), "", "{shared}");
         }
     }

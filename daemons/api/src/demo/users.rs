@@ -25,19 +25,28 @@ const MEMBERS: [&str; 3] = ["ann", "ben", ASSISTANT];
 /// Creates the group and both users, with this token.
 pub(super) async fn create_users(node: &dyn Node, session: &str, token: &str) -> Result<(), ApiError> {
     for role in CLIENT_ROLES {
-        let request =
-            UpdateToken { uid: make_id(role, session), token: token.to_owned(), device_flag: WEB_DEVICE_FLAG, ..UpdateToken::default() };
+        let request = UpdateToken {
+            uid: make_id(role, session),
+            token: token.to_owned(),
+            device_flag: WEB_DEVICE_FLAG,
+            ..UpdateToken::default()
+        };
         users::set_token(node, request).await?;
     }
     let subscribers = MEMBERS.map(|role| make_id(role, session)).to_vec();
-    let team =
-        ChannelCreate { channel_id: make_id(TEAM, session), channel_type: ChannelType::GROUP.0, subscribers, ..ChannelCreate::default() };
+    let team = ChannelCreate {
+        channel_id: make_id(TEAM, session),
+        channel_type: ChannelType::GROUP.0,
+        subscribers,
+        ..ChannelCreate::default()
+    };
     channels::create(node, team).await.map(drop)
 }
 
 /// Returns the channels of a session, each with the users who see it.
 fn session_channels(session: &str) -> [(ChannelKey, &'static [&'static str]); 8] {
-    let person_channel = |a, b| ChannelKey::new(person_channel_id(&make_id(a, session), &make_id(b, session)), ChannelType::PERSON);
+    let person_channel =
+        |a, b| ChannelKey::new(person_channel_id(&make_id(a, session), &make_id(b, session)), ChannelType::PERSON);
     [
         (person_channel("ann", "ben"), &CLIENT_ROLES),
         (ChannelKey::new(make_id(TEAM, session), ChannelType::GROUP), &MEMBERS),
@@ -60,14 +69,22 @@ pub(super) async fn remove(node: &dyn Node, session: &str) -> Result<(), NodeErr
             let key = pb::RowKey { table: table.into(), id: uid.clone(), sub };
             pb::Command { routing_id: uid.clone(), change: Some(Change::Delete(key)) }
         };
-        node.change_user(&uid, vec![delete_row(pb::Table::Device, WEB_DEVICE_FLAG.into()), delete_row(pb::Table::User, 0)]).await?;
+        node.change_user(
+            &uid,
+            vec![delete_row(pb::Table::Device, WEB_DEVICE_FLAG.into()), delete_row(pb::Table::User, 0)],
+        )
+        .await?;
     }
     let team = make_id(TEAM, session);
     let channel = ChannelKey::new(team.as_str(), ChannelType::GROUP);
     let members = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref(&channel)) };
     let info = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: team.clone(), sub: ChannelType::GROUP.0.into() };
     let changes = [Change::Clear(members), Change::Delete(info)];
-    node.change_channel(&team, changes.map(|change| pb::Command { routing_id: team.clone(), change: Some(change) }).to_vec()).await?;
+    node.change_channel(
+        &team,
+        changes.map(|change| pb::Command { routing_id: team.clone(), change: Some(change) }).to_vec(),
+    )
+    .await?;
     for (channel, roles) in session_channels(session) {
         node.clear_messages(pb::ClearRequest { channel: Some(channel_ref(&channel)), before: None }).await?;
         let leave_commands = roles.iter().map(|role| {

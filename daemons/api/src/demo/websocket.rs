@@ -16,7 +16,8 @@ use crate::limits::DEMO_FRAME_BYTES_MAX;
 /// Server side of a WebSocket to the demo page.
 pub(super) type PageSocket = WebSocketStream<TokioIo<Upgraded>>;
 
-/// Returns the answer to a request for a WebSocket, and a future with the socket, which is ready after the answer was sent.
+/// Returns the answer to a request for a WebSocket, and a future with the socket, which is ready after the answer was
+/// sent.
 ///
 /// # Errors
 /// Status for a request that does not ask for a WebSocket.

@@ -1,4 +1,5 @@
-//! Authentication and rights of callers: the manager token, sessions of operators and their rights (`docs/protocol/http.md` §2.4, §10).
+//! Authentication and rights of callers: the manager token, sessions of operators and their rights
+//! (`docs/protocol/http.md` §2.4, §10).
 
 use std::sync::Arc;
 
@@ -48,31 +49,41 @@ pub(crate) fn has_manager_token(headers: &HeaderMap, token: &Secret) -> bool {
     !token.is_empty() && constant_time_eq(token.expose().as_bytes(), presented)
 }
 
-/// Answers 401 unless the header `token` is the configured token. Requests with [`InternalRequest`] pass. Without a configured token all requests pass,
-/// except for those from web pages of other machines.
+/// Answers 401 unless the header `token` is the configured token. Requests with [`InternalRequest`] pass. Without a
+/// configured token all requests pass, except for those from web pages of other machines.
 pub async fn require_token(State(auth): State<AuthConfig>, request: Request, next: Next) -> Response {
     let token = &auth.token;
     let is_internal = request.extensions().get::<InternalRequest>().is_some();
-    if token.is_empty() && !is_internal && !is_probe(request.uri().path()) && is_forbidden_origin(&request, &auth.allowed_origins) {
-        let msg = "a web page of another machine may not call this API without a token: set managerToken and let a backend call it, \
-                   or list the origin of the page in allowedOrigins";
+    if token.is_empty()
+        && !is_internal
+        && !is_probe(request.uri().path())
+        && is_forbidden_origin(&request, &auth.allowed_origins)
+    {
+        let msg = "a web page of another machine may not call this API without a token: set managerToken and let a \
+            backend call it, or list the origin of the page in allowedOrigins";
         return json_response(StatusCode::FORBIDDEN, &Problem::new(msg, 403));
     }
-    if token.is_empty() || is_internal || is_probe(request.uri().path()) || has_manager_token(request.headers(), token) {
+    if token.is_empty() || is_internal || is_probe(request.uri().path()) || has_manager_token(request.headers(), token)
+    {
         return next.run(request).await;
     }
-    let mut response =
-        json_response(StatusCode::UNAUTHORIZED, &Problem::new("the header token has to be the managerToken of the configuration", 401));
+    let mut response = json_response(
+        StatusCode::UNAUTHORIZED,
+        &Problem::new("the header token has to be the managerToken of the configuration", 401),
+    );
     if is_docs(request.uri().path()) {
         if has_basic_auth_token(request.headers(), token) {
             return next.run(request).await;
         }
-        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"password: managerToken\""));
+        response
+            .headers_mut()
+            .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"password: managerToken\""));
     }
     response
 }
 
-/// Whether this is a page of the documentation. Browsers cannot send the header `token`, but they can ask for a password.
+/// Whether this is a page of the documentation. Browsers cannot send the header `token`, but they can ask for a
+/// password.
 fn is_docs(path: &str) -> bool {
     path == "/docs" || path.starts_with("/docs/")
 }
@@ -85,7 +96,8 @@ fn has_basic_auth_token(headers: &HeaderMap, token: &Secret) -> bool {
     password.is_some_and(|password| constant_time_eq(token.expose().as_bytes(), password))
 }
 
-/// Sets the rights of a request on the business port: a session token gives the rights of its owner, the manager token those of a backend.
+/// Sets the rights of a request on the business port: a session token gives the rights of its owner, the manager token
+/// those of a backend.
 pub async fn identify_caller(State(api): State<Api>, mut request: Request, next: Next) -> Response {
     let rights = match api.sign_in.verify_token(&session_token(&request)) {
         Ok(operator) => {
@@ -106,7 +118,8 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
     } else {
         let token = session_token(&request);
         // COMPAT: texts of the original.
-        let unauthorized = |error: &str| json_response(StatusCode::UNAUTHORIZED, &serde_json::json!({ "error": error }));
+        let unauthorized =
+            |error: &str| json_response(StatusCode::UNAUTHORIZED, &serde_json::json!({ "error": error }));
         if token.is_empty() && !request.headers().contains_key(header::AUTHORIZATION) {
             return unauthorized("Authorization header is required");
         }
@@ -120,7 +133,9 @@ pub async fn require_operator(State(api): State<Api>, mut request: Request, next
     };
     let path = request.uri().path();
     let changed_resource = written_manager_resource(request.method(), path);
-    if changed_resource.is_some_and(|resource| !rights.can_write(resource)) || may_expose_texts(path) && !rights.can_read_texts() {
+    if changed_resource.is_some_and(|resource| !rights.can_write(resource))
+        || may_expose_texts(path) && !rights.can_read_texts()
+    {
         return ApiError::Forbidden.into_response();
     }
     request.extensions_mut().insert(rights);
@@ -138,7 +153,11 @@ pub async fn require_right(request: Request, next: Next) -> Response {
 /// Returns the session token. COMPAT: it is in the header `Authorization`, or else in the query.
 fn session_token(request: &Request) -> String {
     let header = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let query = || form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes()).into_owned().collect::<Vec<_>>();
-    let text = header.or_else(|| query().into_iter().find(|(key, _)| key == "Authorization").map(|(_, value)| value)).unwrap_or_default();
+    let query = || {
+        form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes()).into_owned().collect::<Vec<_>>()
+    };
+    let text = header
+        .or_else(|| query().into_iter().find(|(key, _)| key == "Authorization").map(|(_, value)| value))
+        .unwrap_or_default();
     text.strip_prefix("Bearer ").unwrap_or(&text).to_owned()
 }

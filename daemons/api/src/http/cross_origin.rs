@@ -1,7 +1,8 @@
-//! Detects requests from *foreign* web pages: pages of other machines that reach the API through a browser on this machine.
+//! Detects requests from *foreign* web pages: pages of other machines that reach the API through a browser on this
+//! machine.
 //!
-//! Without a manager token the API trusts this machine. But a browser on it also sends requests for pages from anywhere, and lets them read the
-//! answers. Requests of backends can be told apart: they have no `Origin`.
+//! Without a manager token the API trusts this machine. But a browser on it also sends requests for pages from
+//! anywhere, and lets them read the answers. Requests of backends can be told apart: they have no `Origin`.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,8 @@ use wk_business::client_info::PeerAddr;
 /// Routes for clients, which may be web pages. Their answers contain no secrets.
 const PUBLIC_PATHS: [&str; 2] = ["/route", "/route/batch"];
 
-/// Whether the request comes from a foreign page, and uses a route that such pages may not use. `allowed`: `allowedOrigins`.
+/// Whether the request comes from a foreign page, and uses a route that such pages may not use. `allowed`:
+/// `allowedOrigins`.
 pub(crate) fn is_forbidden_origin(request: &Request, allowed: &[String]) -> bool {
     let peer_addr = request.extensions().get::<ConnectInfo<PeerAddr>>().map(|info| info.0.0.ip());
     !PUBLIC_PATHS.contains(&request.uri().path()) && has_foreign_origin(peer_addr, request.headers(), allowed)
@@ -24,8 +26,11 @@ fn has_foreign_origin(peer: Option<IpAddr>, headers: &HeaderMap, allowed: &[Stri
     let origin_host = authority(origin);
     // An entry without a scheme allows both.
     let without_scheme = origin.split_once("://").map_or(origin, |(_, rest)| rest);
-    let is_listed =
-        |entry: &String| ["*", origin, without_scheme].iter().any(|candidate| entry.trim_end_matches('/').eq_ignore_ascii_case(candidate));
+    let is_listed = |entry: &String| {
+        ["*", origin, without_scheme]
+            .iter()
+            .any(|candidate| entry.trim_end_matches('/').eq_ignore_ascii_case(candidate))
+    };
     if allowed.iter().any(is_listed) || origin_host.as_ref().is_some_and(|(host, _)| is_local_host(host)) {
         return false;
     }
@@ -33,13 +38,16 @@ fn has_foreign_origin(peer: Option<IpAddr>, headers: &HeaderMap, allowed: &[Stri
     let is_same_origin = origin_host
         .zip(header_text(header::HOST).and_then(authority))
         .is_some_and(|(origin_host, api)| origin_host.0 == api.0 && (api.1.is_none() || origin_host.1 == api.1));
-    // On loopback, such a name has been pointed to this machine (DNS rebinding). From other addresses that cannot be told.
+    // On loopback, such a name has been pointed to this machine (DNS rebinding). From other addresses that cannot be
+    // told.
     !is_same_origin || peer.is_some_and(|peer| peer.to_canonical().is_loopback())
 }
 
-/// Returns the host and port of `http://host:port` or `host:port`. `None`: there is none, as in `null`, the origin of a file.
+/// Returns the host and port of `http://host:port` or `host:port`. `None`: there is none, as in `null`, the origin of a
+/// file.
 fn authority(address: &str) -> Option<(String, Option<u16>)> {
-    let uri: Uri = if address.contains("://") { address.parse().ok()? } else { format!("http://{address}").parse().ok()? };
+    let uri: Uri =
+        if address.contains("://") { address.parse().ok()? } else { format!("http://{address}").parse().ok()? };
     uri.host().filter(|host| *host != "null").map(|host| (host.to_ascii_lowercase(), uri.port_u16()))
 }
 
@@ -77,9 +85,15 @@ mod tests {
             ("127.0.0.1", "localhost:5001", "https://shop.office:8443", BROWSER, false),
         ] {
             let headers = [(header::HOST, host), (header::ORIGIN, origin), (header::USER_AGENT, user_agent)];
-            let headers = headers.into_iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| (name, value.parse().unwrap()));
-            let actual =
-                has_foreign_origin(peer.parse().ok(), &headers.collect(), &["HTTP://app.office/".into(), "shop.office:8443".into()]);
+            let headers = headers
+                .into_iter()
+                .filter(|(_, value)| !value.is_empty())
+                .map(|(name, value)| (name, value.parse().unwrap()));
+            let actual = has_foreign_origin(
+                peer.parse().ok(),
+                &headers.collect(),
+                &["HTTP://app.office/".into(), "shop.office:8443".into()],
+            );
             assert_eq!(actual, is_foreign, "{peer} {host} {origin} {user_agent}");
         }
     }

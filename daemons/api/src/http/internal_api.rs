@@ -1,5 +1,5 @@
-//! The business API for other processes of the node (`proto/wk/api/v1/api.proto`). Their requests are handled like those from the network, but need
-//! no token.
+//! The business API for other processes of the node (`proto/wk/api/v1/api.proto`). Their requests are handled like
+//! those from the network, but need no token.
 
 use axum::Router;
 use axum::body::{Body, to_bytes};

@@ -1,4 +1,5 @@
-//! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. Their middleware is in [`mod@before`].
+//! The HTTP routes. Each decodes its request, makes one call to the business logic, and encodes the answer. Their
+//! middleware is in [`mod@before`].
 
 mod audit;
 mod body;
@@ -123,8 +124,21 @@ impl std::fmt::Debug for Shared {
 impl Api {
     /// Returns the state that the pages need.
     pub(crate) fn pages(&self, runtime_dir: &Path) -> Pages {
-        let Shared { node, monitor, config, table, metrics, registry, read_permits, plugins, webhooks, sign_in, history, erasures, .. } =
-            Shared::clone(self);
+        let Shared {
+            node,
+            monitor,
+            config,
+            table,
+            metrics,
+            registry,
+            read_permits,
+            plugins,
+            webhooks,
+            sign_in,
+            history,
+            erasures,
+            ..
+        } = Shared::clone(self);
         let (control, state_cache) = (Control::new(runtime_dir), StateCache::default());
         Pages {
             node,
@@ -293,7 +307,8 @@ fn operator_routes() -> OpenApiRouter<Api> {
         .merge(plugins::read_routes())
 }
 
-/// The manager port. Metrics and probes are open to everybody who can reach it. The pages have their own sign-in. All other routes need an operator.
+/// The manager port. Metrics and probes are open to everybody who can reach it. The pages have their own sign-in. All
+/// other routes need an operator.
 ///
 /// `runtime_dir`: folder with the supervisor's socket.
 pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
@@ -329,10 +344,13 @@ pub fn manager_router(api: Api, runtime_dir: &Path) -> Router {
 
 /// Adds the middleware of `docs/protocol/http.md` §2.4 to the routes. The first layer is the innermost.
 ///
-/// From outside to inside: count and time → CORS (answers `OPTIONS`) → token → rights → audit log → admission and limits → deadline → route.
+/// From outside to inside: count and time → CORS (answers `OPTIONS`) → token → rights → audit log → admission and
+/// limits → deadline → route.
 fn with_middleware(router: Router, api: &Api) -> Router {
-    let auth_config =
-        auth::AuthConfig { token: api.config.manager_token.clone(), allowed_origins: api.config.allowed_origins.clone().into() };
+    let auth_config = auth::AuthConfig {
+        token: api.config.manager_token.clone(),
+        allowed_origins: api.config.allowed_origins.clone().into(),
+    };
     router
         .layer(axum::extract::DefaultBodyLimit::max(limits::BODY_BYTES_MAX))
         .layer(middleware::from_fn_with_state(api.clone(), layers::admit))

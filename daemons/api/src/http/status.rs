@@ -56,7 +56,8 @@ impl AdmissionGate {
 /// Body of `/readyz`.
 #[derive(Debug, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct Readiness {
-    /// `ready`, `starting`, `quiescing`, or `degraded`. The last one means that a daemon which clients need is unavailable.
+    /// `ready`, `starting`, `quiescing`, or `degraded`. The last one means that a daemon which clients need is
+    /// unavailable.
     pub status: &'static str,
     /// Components that are not ready. A ready node may also have an entry here, if a disk is nearly full.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -72,7 +73,8 @@ pub struct Blocking {
     pub state: String,
 }
 
-/// Returns the answer of `/readyz`. The node is ready when requests are accepted and all daemons that clients need are available.
+/// Returns the answer of `/readyz`. The node is ready when requests are accepted and all daemons that clients need are
+/// available.
 #[must_use]
 pub fn readiness(phase: Phase, table: &Table) -> Readiness {
     let status = match phase {
@@ -94,35 +96,46 @@ pub fn readiness(phase: Phase, table: &Table) -> Readiness {
     Readiness { status, blocking }
 }
 
-/// Like [`readiness`], for a follower. Its gateway uses the workers of the serving node. It does not matter whether the serving
-/// node accepts clients itself. `accepts_clients`: the cluster daemon allows this node to accept clients.
+/// Like [`readiness`], for a follower. Its gateway uses the workers of the serving node. It does not matter whether the
+/// serving node accepts clients itself. `accepts_clients`: the cluster daemon allows this node to accept clients.
 #[must_use]
 pub fn follower_readiness(accepts_clients: bool, table: &Table) -> Readiness {
     let mut blocking: Vec<Blocking> = Vec::new();
     for daemon in Daemon::ALL.into_iter().filter(|daemon| is_required(*daemon)) {
         let runs_locally = matches!(daemon, Daemon::Gateway | Daemon::Cluster);
-        let states = table.rows_on_all_nodes(daemon).filter(|(location, _)| location.is_local() == runs_locally).map(|(_, row)| row.state);
+        let states = table
+            .rows_on_all_nodes(daemon)
+            .filter(|(location, _)| location.is_local() == runs_locally)
+            .map(|(_, row)| row.state);
         // The processes of an unresponsive node have the state `Suspect`.
-        blocking.extend(blocking_if_all_down(daemon, states, |state| is_down(state) || (!runs_locally && state == RowState::Suspect)));
+        blocking.extend(blocking_if_all_down(daemon, states, |state| {
+            is_down(state) || (!runs_locally && state == RowState::Suspect)
+        }));
     }
     if blocking.is_empty() && !accepts_clients {
         blocking.push(Blocking {
             component: Daemon::Gateway.to_string(),
-            state: "takes no clients: no node that serves delivers to it now, or the disk of this node is too slow".into(),
+            state: "takes no clients: no node that serves delivers to it now, or the disk of this node is too slow"
+                .into(),
         });
     }
     Readiness { status: if blocking.is_empty() { "ready" } else { "degraded" }, blocking }
 }
 
-/// Returns the required daemons that are unavailable: an operator has stopped them, or they will not restart at once. A daemon that is restarting is
-/// not included.
+/// Returns the required daemons that are unavailable: an operator has stopped them, or they will not restart at once. A
+/// daemon that is restarting is not included.
 fn unavailable_daemons(table: &Table) -> Vec<Blocking> {
     let required_daemons = Daemon::ALL.into_iter().filter(|daemon| table.admitted && is_required(*daemon));
-    required_daemons.filter_map(|daemon| blocking_if_all_down(daemon, table.instances_of(daemon).map(|row| row.state), is_down)).collect()
+    required_daemons
+        .filter_map(|daemon| blocking_if_all_down(daemon, table.instances_of(daemon).map(|row| row.state), is_down))
+        .collect()
 }
 
 fn is_down(state: RowState) -> bool {
-    matches!(state, RowState::Down | RowState::Exited | RowState::Backoff | RowState::Failed | RowState::Blocked | RowState::Stuck)
+    matches!(
+        state,
+        RowState::Down | RowState::Exited | RowState::Backoff | RowState::Failed | RowState::Blocked | RowState::Stuck
+    )
 }
 
 /// Reports the daemon as blocking if all its processes are gone.
@@ -142,8 +155,8 @@ fn blocking_if_all_down(
 }
 
 impl Readiness {
-    /// Returns the answer while the cluster daemon has a problem. When the disk is full, logins, reads and deletions still work, so the node stays
-    /// ready.
+    /// Returns the answer while the cluster daemon has a problem. When the disk is full, logins, reads and deletions
+    /// still work, so the node stays ready.
     pub fn from_problem(problem: ClusterProblem) -> Self {
         let (status, reason) = match problem {
             ClusterProblem::DiskFull(reason) => ("ready", reason),
@@ -169,7 +182,13 @@ mod tests {
     fn table(worker: pb::State) -> Table {
         let row = |daemon: Daemon| {
             let state = if daemon == Daemon::Worker(Pool::User) { worker } else { pb::State::Ready };
-            pb::Instance { name: format!("{daemon}@0"), generation: 1, incarnation: 7, state: state.into(), ..Default::default() }
+            pb::Instance {
+                name: format!("{daemon}@0"),
+                generation: 1,
+                incarnation: 7,
+                state: state.into(),
+                ..Default::default()
+            }
         };
         let instances = Daemon::ALL.map(row).to_vec();
         Table::from(pb::Table { epoch: 1, node_id: 1, admitted: true, instances, ..Default::default() })
@@ -208,26 +227,47 @@ mod tests {
         }
         // A daemon that an operator has stopped has no row. The plugin host is not required.
         let without_daemon = |stopped: &str| {
-            let row = |daemon: Daemon| pb::Instance { name: format!("{daemon}@0"), state: pb::State::Ready.into(), ..Default::default() };
+            let row = |daemon: Daemon| pb::Instance {
+                name: format!("{daemon}@0"),
+                state: pb::State::Ready.into(),
+                ..Default::default()
+            };
             let instances = Daemon::ALL.map(row).into_iter().filter(|row| !row.name.starts_with(stopped)).collect();
-            readiness(Phase::Open, &pb::Table { epoch: 1, node_id: 1, admitted: true, instances, ..Default::default() }.into())
+            readiness(
+                Phase::Open,
+                &pb::Table { epoch: 1, node_id: 1, admitted: true, instances, ..Default::default() }.into(),
+            )
         };
-        assert_eq!((without_daemon("gateway").status, without_daemon("gateway").blocking[0].state.as_str()), ("degraded", "down"));
+        assert_eq!(
+            (without_daemon("gateway").status, without_daemon("gateway").blocking[0].state.as_str()),
+            ("degraded", "down")
+        );
         assert_eq!(without_daemon("plugin-host").status, "ready");
     }
 
     #[test]
     fn follower_readiness_needs_local_gateway_and_remote_workers() {
         use wk_proto::cluster::v1::ClusterTable;
-        let row =
-            |name: &str, state: pb::State| pb::Instance { name: name.into(), incarnation: 7, state: state.into(), ..Default::default() };
+        let row = |name: &str, state: pb::State| pb::Instance {
+            name: name.into(),
+            incarnation: 7,
+            state: state.into(),
+            ..Default::default()
+        };
         let follower = |gateway: pb::State, remote_states: &[(&str, pb::State)], accepts_clients| {
-            let local = vec![row("cluster@0", pb::State::Ready), row("gateway@0", gateway), row("api@0", pb::State::Ready)];
+            let local =
+                vec![row("cluster@0", pb::State::Ready), row("gateway@0", gateway), row("api@0", pb::State::Ready)];
             let local = pb::Table { epoch: 1, node_id: 2, admitted: true, instances: local, ..Default::default() };
             let names = ["api@0", "gateway@0", "worker.channel@0", "worker.push@0", "worker.user@0"];
-            let state = |name: &str| remote_states.iter().find(|(other, _)| *other == name).map_or(pb::State::Ready, |(_, state)| *state);
-            let serving =
-                pb::Table { epoch: 1, node_id: 1, instances: names.map(|name| row(name, state(name))).to_vec(), ..Default::default() };
+            let state = |name: &str| {
+                remote_states.iter().find(|(other, _)| *other == name).map_or(pb::State::Ready, |(_, state)| *state)
+            };
+            let serving = pb::Table {
+                epoch: 1,
+                node_id: 1,
+                instances: names.map(|name| row(name, state(name))).to_vec(),
+                ..Default::default()
+            };
             let cluster = ClusterTable { epoch: 1, nodes: vec![serving], ..Default::default() };
             let result = follower_readiness(accepts_clients, &Table::merged(local, cluster, &Table::default()));
             (result.status, result.blocking.into_iter().map(|entry| entry.component).collect::<Vec<_>>().join(" "))
@@ -240,8 +280,15 @@ mod tests {
             "only the clients of the other node are affected"
         );
         assert_eq!(follower(pb::State::Failed, &[], true), ("degraded", "gateway".into()));
-        assert_eq!(follower(ready, &[("worker.channel@0", pb::State::Failed)], true), ("degraded", "worker.channel".into()));
-        assert_eq!(follower(ready, &[("worker.user@0", pb::State::Suspect)], true).0, "degraded", "the node that serves is not heard");
+        assert_eq!(
+            follower(ready, &[("worker.channel@0", pb::State::Failed)], true),
+            ("degraded", "worker.channel".into())
+        );
+        assert_eq!(
+            follower(ready, &[("worker.user@0", pb::State::Suspect)], true).0,
+            "degraded",
+            "the node that serves is not heard"
+        );
         assert_eq!(follower(ready, &[], false), ("degraded", "gateway".into()));
     }
 }

@@ -13,11 +13,13 @@ use wk_telemetry::IntGauge;
 
 use super::connection_limit::{ConnSlot, ConnState};
 use super::{SilentConnGuard, Timeouts};
-use crate::limits::{BUSY_CONNECTION_TIMEOUT, FIRST_BYTE_TIMEOUT, HEAD_TIMEOUT, SMALL_HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT};
+use crate::limits::{
+    BUSY_CONNECTION_TIMEOUT, FIRST_BYTE_TIMEOUT, HEAD_TIMEOUT, SMALL_HEAD_BYTES_MAX, WRITE_STALL_TIMEOUT,
+};
 
-/// A socket. Reads fail when the connection is idle for longer than its port allows, when the head of a request takes longer than [`HEAD_TIMEOUT`], and
-/// when another connection needs its slot. Writes fail when the client reads nothing for [`WRITE_STALL_TIMEOUT`], and when the download of an answer
-/// takes longer than the port allows.
+/// A socket. Reads fail when the connection is idle for longer than its port allows, when the head of a request takes
+/// longer than [`HEAD_TIMEOUT`], and when another connection needs its slot. Writes fail when the client reads nothing
+/// for [`WRITE_STALL_TIMEOUT`], and when the download of an answer takes longer than the port allows.
 pub(super) struct Conn {
     stream: TcpStream,
     /// Timer that first waits for the first byte ([`FIRST_BYTE_TIMEOUT`]), and then for the idle timeout.
@@ -65,10 +67,11 @@ impl Conn {
 
     fn reset_timer(&mut self) {
         self.slot.state.set_write_blocked(false);
-        let idle_deadline = Instant::now() + if self.slot.state.has_request() { BUSY_CONNECTION_TIMEOUT } else { self.timeouts.idle };
-        self.timer
-            .as_mut()
-            .reset(self.partial_head.as_ref().map_or(idle_deadline, |partial_head| partial_head.deadline.min(idle_deadline)));
+        let idle_deadline =
+            Instant::now() + if self.slot.state.has_request() { BUSY_CONNECTION_TIMEOUT } else { self.timeouts.idle };
+        self.timer.as_mut().reset(
+            self.partial_head.as_ref().map_or(idle_deadline, |partial_head| partial_head.deadline.min(idle_deadline)),
+        );
     }
 
     /// Handles the result of a write.
@@ -93,7 +96,8 @@ impl Conn {
     fn write_deadline(&mut self) -> Option<Instant> {
         let (timeout, response_id) = (self.timeouts.response?, self.slot.state.response_id());
         let current = self.response_deadline.filter(|(id, _)| *id == response_id);
-        let (_, deadline) = *self.response_deadline.insert(current.unwrap_or_else(|| (response_id, Instant::now() + timeout)));
+        let (_, deadline) =
+            *self.response_deadline.insert(current.unwrap_or_else(|| (response_id, Instant::now() + timeout)));
         Some(deadline)
     }
 
@@ -103,8 +107,11 @@ impl Conn {
             self.partial_head = None;
             return true;
         }
-        let partial_head =
-            self.partial_head.get_or_insert_with(|| PartialHead { deadline: Instant::now() + HEAD_TIMEOUT, bytes: 0, large_permit: None });
+        let partial_head = self.partial_head.get_or_insert_with(|| PartialHead {
+            deadline: Instant::now() + HEAD_TIMEOUT,
+            bytes: 0,
+            large_permit: None,
+        });
         partial_head.bytes += bytes;
         if partial_head.bytes > SMALL_HEAD_BYTES_MAX && partial_head.large_permit.is_none() {
             partial_head.large_permit = self.slot.state.try_large_head_permit();
@@ -119,7 +126,8 @@ impl Conn {
             return Poll::Ready(io::ErrorKind::ConnectionAborted.into());
         }
         while self.timer.as_mut().poll(cx).is_ready() {
-            let is_timed_out = self.silent_guard.take().is_none() && (self.partial_head.is_none() || !self.slot.state.has_request());
+            let is_timed_out =
+                self.silent_guard.take().is_none() && (self.partial_head.is_none() || !self.slot.state.has_request());
             if is_timed_out {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
@@ -161,7 +169,11 @@ impl AsyncWrite for Conn {
         self.poll_written(cx, written)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.poll_written(cx, written)
     }

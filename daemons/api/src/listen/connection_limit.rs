@@ -1,5 +1,5 @@
-//! Limits the connections of a port. Each connection takes one slot. When all slots are taken, the connections that have been idle for longest
-//! are closed for new ones.
+//! Limits the connections of a port. Each connection takes one slot. When all slots are taken, the connections that
+//! have been idle for longest are closed for new ones.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,14 +18,15 @@ use wk_telemetry::LogRateLimiter;
 
 use crate::limits::LARGE_HEADS_MAX;
 
-/// When the port is full, one in this many connections is closed at once. Searching all connections for each new one would cost too much.
+/// When the port is full, one in this many connections is closed at once. Searching all connections for each new one
+/// would cost too much.
 const EVICT_BATCH_DIVISOR: usize = 64;
 
 /// Time after which a new connection without a slot looks again for idle ones.
 const EVICT_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time that a new connection gets for its first request, on ports that close no busy connections. Without it, each connection from the backlog would
-/// close the one before it.
+/// Time that a new connection gets for its first request, on ports that close no busy connections. Without it, each
+/// connection from the backlog would close the one before it.
 const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 
 /// Size from which an answer counts as large. Answers to unauthenticated clients are always smaller. Unit: bytes.
@@ -51,11 +52,18 @@ struct Inner {
 impl ConnectionLimit {
     pub(super) fn new(max: usize, can_evict_busy: bool) -> Self {
         let (permits, large_head_permits) = (Arc::new(Semaphore::new(max)), Arc::new(Semaphore::new(LARGE_HEADS_MAX)));
-        Self(Arc::new(Inner { max, can_evict_busy, permits, large_head_permits, conns: Mutex::default(), clock: AtomicU64::new(0) }))
+        Self(Arc::new(Inner {
+            max,
+            can_evict_busy,
+            permits,
+            large_head_permits,
+            conns: Mutex::default(),
+            clock: AtomicU64::new(0),
+        }))
     }
 
-    /// Returns a slot for a new connection. If all are taken, evicts idle connections and waits for a slot. After `stop` there are no further
-    /// connections, and the last one needs no slot.
+    /// Returns a slot for a new connection. If all are taken, evicts idle connections and waits for a slot. After
+    /// `stop` there are no further connections, and the last one needs no slot.
     pub(super) async fn acquire(&self, stop: &CancellationToken) -> ConnSlot {
         let mut permit = Arc::clone(&self.0.permits).try_acquire_owned().ok();
         while permit.is_none() && !stop.is_cancelled() {
@@ -90,7 +98,11 @@ impl ConnectionLimit {
         candidates.select_nth_unstable_by_key(last, |state| state.eviction_order());
         candidates.iter().take(closed).for_each(|state| state.evict());
         if let Some(suppressed) = EVICTION_LOG.check() {
-            tracing::warn!(closed, suppressed, "all connections of a port are taken: those that were idle for longest are closed");
+            tracing::warn!(
+                closed,
+                suppressed,
+                "all connections of a port are taken: those that were idle for longest are closed"
+            );
         }
     }
 }
@@ -150,10 +162,11 @@ impl ConnState {
         self.has_request.load(Ordering::Relaxed)
     }
 
-    /// Whether a request is in flight, or the client still receives a large answer. Small answers do not count: an attacker could request many and
-    /// read none.
+    /// Whether a request is in flight, or the client still receives a large answer. Small answers do not count: an
+    /// attacker could request many and read none.
     fn is_busy(&self) -> bool {
-        self.has_request() || self.has_large_response.load(Ordering::Relaxed) && self.is_write_blocked.load(Ordering::Relaxed)
+        self.has_request()
+            || self.has_large_response.load(Ordering::Relaxed) && self.is_write_blocked.load(Ordering::Relaxed)
     }
 
     /// Records whether a write waits for the client. Returns the previous state.
@@ -200,7 +213,8 @@ mod tests {
         for _ in 0..4 {
             slots.push(limit.acquire(&CancellationToken::new()).await);
         }
-        // 0 is an idle backend, 1 a stranger with a request in flight, 2 a stranger with an answer, 3 a silent connection.
+        // 0 is an idle backend, 1 a stranger with a request in flight, 2 a stranger with an answer, 3 a silent
+        // connection.
         for (n, slot) in slots.iter().enumerate().take(3) {
             let mut request = Extensions::new();
             slot.state.begin_request(&mut request);

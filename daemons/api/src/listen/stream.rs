@@ -14,7 +14,8 @@ use tokio_rustls::{Accept, TlsAcceptor};
 use super::Conn;
 use crate::limits::TLS_HANDSHAKE_TIMEOUT;
 
-/// A connection with or without TLS. The handshake runs with the first read, in the connection's own task, so it does not delay others.
+/// A connection with or without TLS. The handshake runs with the first read, in the connection's own task, so it does
+/// not delay others.
 pub(super) enum MaybeTlsStream {
     Plain(Conn),
     Handshaking(Pin<Box<Timeout<Accept<Conn>>>>),
@@ -25,7 +26,10 @@ impl MaybeTlsStream {
     pub(super) fn new(conn: Conn, tls_config: Option<&Arc<ServerConfig>>) -> Self {
         match tls_config {
             None => Self::Plain(conn),
-            Some(config) => Self::Handshaking(Box::pin(timeout(TLS_HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::clone(config)).accept(conn)))),
+            Some(config) => Self::Handshaking(Box::pin(timeout(
+                TLS_HANDSHAKE_TIMEOUT,
+                TlsAcceptor::from(Arc::clone(config)).accept(conn),
+            ))),
         }
     }
 
@@ -57,7 +61,11 @@ impl AsyncWrite for MaybeTlsStream {
         ready!(self.poll_handshake(cx))?.poll_write(cx, buf)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         ready!(self.poll_handshake(cx))?.poll_write_vectored(cx, bufs)
     }
 
@@ -68,11 +76,19 @@ impl AsyncWrite for MaybeTlsStream {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Before the handshake there is nothing to flush.
-        if let Self::Handshaking(_) = &*self { Poll::Ready(Ok(())) } else { ready!(self.poll_handshake(cx))?.poll_flush(cx) }
+        if let Self::Handshaking(_) = &*self {
+            Poll::Ready(Ok(()))
+        } else {
+            ready!(self.poll_handshake(cx))?.poll_flush(cx)
+        }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Without a session there is no close message, so the socket is only dropped.
-        if let Self::Handshaking(_) = &*self { Poll::Ready(Ok(())) } else { ready!(self.poll_handshake(cx))?.poll_shutdown(cx) }
+        if let Self::Handshaking(_) = &*self {
+            Poll::Ready(Ok(()))
+        } else {
+            ready!(self.poll_handshake(cx))?.poll_shutdown(cx)
+        }
     }
 }

@@ -35,14 +35,14 @@ use super::replay_body::{ReplayBody, Upload};
 use super::retry::{is_idempotent, needs_client_msg_no};
 use super::upstream::{Connector, Upstream};
 use crate::limits::{
-    CLIENT_BODY_BYTES_MAX, CLIENT_PERMIT_TIMEOUT, PROXY_CLIENT_REQUESTS_MAX, PROXY_CLIENT_UPLOADS_MAX, PROXY_IDLE_CONNS_MAX,
-    PROXY_IDLE_TIMEOUT, PROXY_RETRIES_MAX, READ_AHEAD_TIMEOUT, REPLAY_BUDGET_KIB,
+    CLIENT_BODY_BYTES_MAX, CLIENT_PERMIT_TIMEOUT, PROXY_CLIENT_REQUESTS_MAX, PROXY_CLIENT_UPLOADS_MAX,
+    PROXY_IDLE_CONNS_MAX, PROXY_IDLE_TIMEOUT, PROXY_RETRIES_MAX, READ_AHEAD_TIMEOUT, REPLAY_BUDGET_KIB,
 };
 
-const NO_SERVING_NODE: &str = "暂无节点提供服务，请稍后重试！ No node of the cluster serves now, nothing was done. Another one takes over within seconds: send the \
-                       request again. If none does, `wkctl nodes` says why";
-const OUTCOME_UNKNOWN: &str = "服务节点中断，结果未知！ The node that serves was lost before it answered, so the request may have been carried out or not. Look \
-                       whether it was, and send it again if it was not";
+const NO_SERVING_NODE: &str = "暂无节点提供服务，请稍后重试！ No node of the cluster serves now, nothing was done. \
+    Another one takes over within seconds: send the request again. If none does, `wkctl nodes` says why";
+const OUTCOME_UNKNOWN: &str = "服务节点中断，结果未知！ The node that serves was lost before it answered, so the \
+    request may have been carried out or not. Look whether it was, and send it again if it was not";
 const BODY_INCOMPLETE: &str = "the rest of the body did not come";
 
 /// Forwards requests to the serving node. Cheap to clone.
@@ -52,7 +52,8 @@ pub struct Proxy {
     client: Client<Connector, Upload>,
     /// Permits for requests in flight.
     request_permits: Arc<Semaphore>,
-    /// Separate permits for requests whose body is still arriving, so that slow senders delay only each other. Set only for clients.
+    /// Separate permits for requests whose body is still arriving, so that slow senders delay only each other. Set only
+    /// for clients.
     upload_permits: Option<Arc<Semaphore>>,
     /// Permits for the memory of buffered bodies.
     replay_budget_kib: Arc<Semaphore>,
@@ -99,14 +100,23 @@ impl Proxy {
             .pool_max_idle_per_host(PROXY_IDLE_CONNS_MAX)
             .build(Connector(upstream.subscribe()));
         let (request_permits, replay_budget_kib) = (new_semaphore(REQUESTS_MAX), new_semaphore(REPLAY_BUDGET_KIB));
-        Self { upstream, client, request_permits, upload_permits: None, replay_budget_kib, metrics, shutdown: CancellationToken::new() }
+        Self {
+            upstream,
+            client,
+            request_permits,
+            upload_permits: None,
+            replay_budget_kib,
+            metrics,
+            shutdown: CancellationToken::new(),
+        }
     }
 
-    /// Returns a proxy for the requests of clients. It has its own limits, so that clients cannot use up those of backends. Requests share a
-    /// few connections, and wait for them.
+    /// Returns a proxy for the requests of clients. It has its own limits, so that clients cannot use up those of
+    /// backends. Requests share a few connections, and wait for them.
     #[must_use]
     pub fn for_clients(&self) -> Self {
-        let (request_permits, upload_permits) = (new_semaphore(PROXY_CLIENT_REQUESTS_MAX), Some(new_semaphore(PROXY_CLIENT_UPLOADS_MAX)));
+        let (request_permits, upload_permits) =
+            (new_semaphore(PROXY_CLIENT_REQUESTS_MAX), Some(new_semaphore(PROXY_CLIENT_UPLOADS_MAX)));
         Self { request_permits, upload_permits, replay_budget_kib: new_semaphore(REPLAY_BUDGET_KIB), ..self.clone() }
     }
 
@@ -144,7 +154,9 @@ impl Proxy {
         let mut backoff = Backoff::default();
         loop {
             let failure = match self.try_send(&proxied, deadline).await {
-                Ok(response) if response.headers().contains_key(UNPROCESSED_HEADER) && proxied.body.is_replayable() => SendError::NotSent,
+                Ok(response) if response.headers().contains_key(UNPROCESSED_HEADER) && proxied.body.is_replayable() => {
+                    SendError::NotSent
+                }
                 Ok(response) => return proxied.into_client_response(response),
                 Err(failure) => failure,
             };
@@ -164,7 +176,8 @@ impl Proxy {
                 () = self.sleep_or_shutdown(deadline) => break,
             }
         }
-        if retries == 0 { ApiError::Unavailable(NO_SERVING_NODE) } else { ApiError::OutcomeUnknown(OUTCOME_UNKNOWN) }.into_response()
+        if retries == 0 { ApiError::Unavailable(NO_SERVING_NODE) } else { ApiError::OutcomeUnknown(OUTCOME_UNKNOWN) }
+            .into_response()
     }
 
     /// Returns the permit to forward a request. Only requests of clients wait for it.
@@ -183,7 +196,9 @@ impl Proxy {
     /// Sends the request as soon as a node serves.
     async fn try_send(&self, proxied: &ProxyRequest, deadline: Instant) -> Result<Response<Incoming>, SendError> {
         let mut upstream = self.upstream.subscribe();
-        let upstream_host = async { upstream.wait_for(|upstream| upstream.host(proxied.port).is_some()).await.ok()?.host(proxied.port) };
+        let upstream_host = async {
+            upstream.wait_for(|upstream| upstream.host(proxied.port).is_some()).await.ok()?.host(proxied.port)
+        };
         // Cancel-safe: both only wait.
         let host = tokio::select! {
             host = upstream_host => host,
@@ -193,7 +208,8 @@ impl Proxy {
         let mut connection = capture_connection(&mut request);
         let connected = async { drop(connection.wait_for_connection_metadata().await) };
         let timed_out = async {
-            // Once there is a connection, the request may have been sent, so the timeout no longer applies. `biased` decides if both happen at once.
+            // Once there is a connection, the request may have been sent, so the timeout no longer applies. `biased`
+            // decides if both happen at once.
             tokio::select! {
                 biased;
                 () = connected => std::future::pending().await,
@@ -211,8 +227,12 @@ impl Proxy {
 impl ProxyRequest {
     fn new(port: Port, request: Request, budget_kib: &Arc<Semaphore>) -> Self {
         let (mut head, body) = request.into_parts();
-        let client = head.extensions.get().map_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), |ConnectInfo(PeerAddr(client))| *client);
-        let client_msg_no = if needs_client_msg_no(&head.method, head.uri.path()) { new_client_msg_no() } else { String::new() };
+        let client = head
+            .extensions
+            .get()
+            .map_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)), |ConnectInfo(PeerAddr(client))| *client);
+        let client_msg_no =
+            if needs_client_msg_no(&head.method, head.uri.path()) { new_client_msg_no() } else { String::new() };
         let upgrade = prepare_request(&mut head.headers, client, &client_msg_no).and_then(|_| head.extensions.remove());
         Self { port, head, body: ReplayBody::new(body, budget_kib), upgrade }
     }
@@ -245,7 +265,9 @@ impl ProxyRequest {
             response.headers_mut().insert(header::UPGRADE, protocol);
         }
         // A client that was refused must not keep a connection between the nodes by never finishing its body.
-        response.map(|body| if self.port == Port::Clients { Body::new(self.body.bind_to_response(body)) } else { Body::new(body) })
+        response.map(|body| {
+            if self.port == Port::Clients { Body::new(self.body.bind_to_response(body)) } else { Body::new(body) }
+        })
     }
 }
 
@@ -262,5 +284,9 @@ fn classify_error(err: &Error) -> SendError {
     let cause = std::error::Error::source(err).and_then(|cause| cause.downcast_ref::<hyper::Error>());
     tracing::debug!(%err, ?cause, "the node that serves did not answer");
     // Cancelled: the connection had ended before the request was written.
-    if err.is_connect() || cause.is_some_and(hyper::Error::is_canceled) { SendError::NotSent } else { SendError::OutcomeUnknown }
+    if err.is_connect() || cause.is_some_and(hyper::Error::is_canceled) {
+        SendError::NotSent
+    } else {
+        SendError::OutcomeUnknown
+    }
 }

@@ -16,11 +16,18 @@ pub(super) const UNPROCESSED_HEADER: HeaderName = HeaderName::from_static("wk-no
 
 /// Removes the hop-by-hop headers (RFC 9110 §7.6.1). Returns the protocol of an upgrade.
 pub(super) fn strip_hop_by_hop(headers: &mut HeaderMap) -> Option<HeaderValue> {
-    let listed = headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
+    let listed =
+        headers.get_all(CONNECTION).iter().filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(','));
     let listed: Vec<HeaderName> = listed.filter_map(|name| name.trim().parse().ok()).collect();
     let upgrade = headers.remove(UPGRADE).filter(|_| listed.contains(&UPGRADE));
-    let standard =
-        [CONNECTION, TE, TRAILER, TRANSFER_ENCODING, HeaderName::from_static("keep-alive"), HeaderName::from_static("proxy-connection")];
+    let standard = [
+        CONNECTION,
+        TE,
+        TRAILER,
+        TRANSFER_ENCODING,
+        HeaderName::from_static("keep-alive"),
+        HeaderName::from_static("proxy-connection"),
+    ];
     for name in listed.into_iter().chain(standard) {
         headers.remove(name);
     }
@@ -40,7 +47,8 @@ pub(super) fn prepare_request(headers: &mut HeaderMap, client: SocketAddr, clien
     for name in [CLIENT_ADDR_HEADER, CLIENT_MSG_NO_HEADER] {
         headers.remove(name);
     }
-    let header_value = |header_value: &str| HeaderValue::try_from(header_value).expect("addresses and numbers are ASCII");
+    let header_value =
+        |header_value: &str| HeaderValue::try_from(header_value).expect("addresses and numbers are ASCII");
     headers.insert(CLIENT_ADDR_HEADER, header_value(&client.to_string()));
     if !client_msg_no.is_empty() {
         headers.insert(CLIENT_MSG_NO_HEADER, header_value(client_msg_no));
@@ -79,7 +87,11 @@ mod tests {
             ("wk-client", "127.0.0.1:1"),
             ("wk-number", "forged"),
         ]);
-        assert_eq!(prepare_request(&mut headers, ([10, 0, 0, 7], 9).into(), ""), None, "the client did not ask for it on this connection");
+        assert_eq!(
+            prepare_request(&mut headers, ([10, 0, 0, 7], 9).into(), ""),
+            None,
+            "the client did not ask for it on this connection"
+        );
         assert_eq!(headers, header_map(&[("token", "t"), ("content-length", "3"), ("wk-client", "10.0.0.7:9")]));
     }
 
@@ -87,7 +99,12 @@ mod tests {
     fn upgrade_headers_are_forwarded() {
         let mut headers = header_map(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
         assert!(prepare_request(&mut headers, ([10, 0, 0, 7], 9).into(), "n1").is_some());
-        let expected = header_map(&[("connection", "upgrade"), ("upgrade", "websocket"), ("wk-client", "10.0.0.7:9"), ("wk-number", "n1")]);
+        let expected = header_map(&[
+            ("connection", "upgrade"),
+            ("upgrade", "websocket"),
+            ("wk-client", "10.0.0.7:9"),
+            ("wk-number", "n1"),
+        ]);
         assert_eq!(headers, expected);
     }
 }

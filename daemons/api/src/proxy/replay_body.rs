@@ -22,7 +22,8 @@ struct State {
     source: Body,
     /// Bytes that were read from `source` in advance, and are not sent yet.
     prefetched: Vec<u8>,
-    /// A copy of the received bytes, because a slice would keep the whole read buffer in memory. Empty if the body is too large.
+    /// A copy of the received bytes, because a slice would keep the whole read buffer in memory. Empty if the body is
+    /// too large.
     buffer: Vec<u8>,
     /// Permit for the memory of `prefetched`, and later of `buffer`.
     permit: Option<OwnedSemaphorePermit>,
@@ -71,7 +72,8 @@ impl ReplayBody {
         Self { state: Arc::new(Mutex::new(state)), size }
     }
 
-    /// Reads the body before it is sent. Returns false if it is broken, larger than `bytes_max`, or if there is no memory for it.
+    /// Reads the body before it is sent. Returns false if it is broken, larger than `bytes_max`, or if there is no
+    /// memory for it.
     ///
     /// # Cancel safety
     /// Safe: the bytes that were read are sent first.
@@ -222,7 +224,8 @@ mod tests {
     use super::*;
 
     fn chunked_body(chunks: usize, bytes: usize) -> Body {
-        let chunk = move |index: usize| Ok::<_, std::io::Error>(Bytes::from(vec![u8::try_from(index % 251).unwrap(); bytes]));
+        let chunk =
+            move |index: usize| Ok::<_, std::io::Error>(Bytes::from(vec![u8::try_from(index % 251).unwrap(); bytes]));
         Body::from_stream(stream::iter((0..chunks).map(chunk)))
     }
 
@@ -237,7 +240,10 @@ mod tests {
             assert!(body.is_replayable());
             assert_eq!(to_bytes(Body::new(body.start_upload()), 1 << 20).await.unwrap(), expected);
         }
-        assert!(std::future::poll_fn(|cx| Pin::new(&mut first).poll_frame(cx)).await.unwrap().is_err(), "its time is over");
+        assert!(
+            std::future::poll_fn(|cx| Pin::new(&mut first).poll_frame(cx)).await.unwrap().is_err(),
+            "its time is over"
+        );
         assert_eq!(budget_kib.available_permits(), 3);
         drop((body, first));
         assert_eq!(budget_kib.available_permits(), 8);

@@ -4,9 +4,9 @@ use axum::http::Method;
 
 /// Idempotent routes: they only read, or have the same result when repeated. Other POST routes must not be repeated.
 ///
-/// Deliberately absent: events (a repeated one would append its text twice), `/message/syncack` (could acknowledge newer commands),
-/// `/channel/messages/clear` (would delete messages that have arrived since), and actions on the manager's pages (the operator repeats
-/// them).
+/// Deliberately absent: events (a repeated one would append its text twice), `/message/syncack` (could acknowledge
+/// newer commands), `/channel/messages/clear` (would delete messages that have arrived since), and actions on the
+/// manager's pages (the operator repeats them).
 pub(crate) const IDEMPOTENT_PATHS: [&str; 50] = [
     "/channel",
     "/channel/blacklist_add",
@@ -60,7 +60,8 @@ pub(crate) const IDEMPOTENT_PATHS: [&str; 50] = [
     "/user/update_plugin_no",
 ];
 
-/// Routes that store messages. The forwarding node adds a `client_msg_no` to messages without one, so that a repeated message is stored once.
+/// Routes that store messages. The forwarding node adds a `client_msg_no` to messages without one, so that a repeated
+/// message is stored once.
 const SEND_PATHS: [&str; 2] = ["/message/send", "/message/sendbatch"];
 
 /// Whether the request can be repeated.

@@ -36,14 +36,15 @@ use crate::http::routes::drain_body;
 use crate::http::status::{AdmissionGate, Phase};
 use crate::limits::{CONNECTIONS_MAX, PROXY_TIMEOUT};
 
-/// Default for a message that has no `client_msg_no`. A retry has the same one. Only requests through a [`ProxyServer`] have it.
+/// Default for a message that has no `client_msg_no`. A retry has the same one. Only requests through a [`ProxyServer`]
+/// have it.
 #[derive(Debug, Clone)]
 pub struct ClientMsgNo(pub Arc<str>);
 
 /// Receives requests that other nodes forward, and gives them to the routers of the ports. Cheap to clone.
 ///
-/// The connection does not authenticate the client. Each request has the client's address as the forwarding node has seen it, and needs the
-/// same token as on a port.
+/// The connection does not authenticate the client. Each request has the client's address as the forwarding node has
+/// seen it, and needs the same token as on a port.
 #[derive(Debug, Clone)]
 pub struct ProxyServer {
     routers: watch::Sender<[Option<Router>; Port::ALL.len()]>,
@@ -57,7 +58,8 @@ pub struct ProxyServer {
 impl ProxyServer {
     /// `gate` tells whether this process accepts requests.
     pub fn new(gate: AdmissionGate) -> Self {
-        let (routers, permits) = (watch::channel(Default::default()).0, Arc::new(Port::ALL.map(|_| Semaphore::new(CONNECTIONS_MAX))));
+        let (routers, permits) =
+            (watch::channel(Default::default()).0, Arc::new(Port::ALL.map(|_| Semaphore::new(CONNECTIONS_MAX))));
         Self { routers, gate, permits, stop: CancellationToken::new(), connections: TaskTracker::new() }
     }
 
@@ -114,7 +116,8 @@ impl ProxyServer {
         let Some(handshake) = self.stop.run_until_cancelled(handshake).await else { return Ok(()) };
         let (router, _permit) = handshake??;
         let service = service_fn(|request| self.handle(router.clone(), request));
-        let mut connection = std::pin::pin!(http1::Builder::new().serve_connection(TokioIo::new(socket), service).with_upgrades());
+        let mut connection =
+            std::pin::pin!(http1::Builder::new().serve_connection(TokioIo::new(socket), service).with_upgrades());
         // Cancel-safe: `connection` continues below.
         let result = tokio::select! {
             result = &mut connection => result,
@@ -133,7 +136,10 @@ impl ProxyServer {
         if port >= Port::ALL.len() {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        let ready = routers.wait_for(|routers| routers.get(port).is_some_and(Option::is_some)).await.map_err(io::Error::other)?;
+        let ready = routers
+            .wait_for(|routers| routers.get(port).is_some_and(Option::is_some))
+            .await
+            .map_err(io::Error::other)?;
         ready.get(port).cloned().flatten().ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
@@ -141,7 +147,8 @@ impl ProxyServer {
         let request = request.map(|body| Body::new(DrainOnDrop { body: Some(body), stop: self.stop.clone() }));
         let mut response = router.oneshot(restore_request(request)).await?;
         // The request was not carried out, so the next process or node can take it.
-        let is_refused = response.status() == StatusCode::SERVICE_UNAVAILABLE && response.extensions().get::<Executed>().is_none();
+        let is_refused =
+            response.status() == StatusCode::SERVICE_UNAVAILABLE && response.extensions().get::<Executed>().is_none();
         if is_refused && self.gate.phase() == Phase::Quiescing {
             response.headers_mut().insert(UNPROCESSED_HEADER, HeaderValue::from_static("1"));
         }
@@ -153,8 +160,8 @@ impl ProxyServer {
 fn restore_request(mut request: Request) -> Request {
     let client = take_header(request.headers_mut(), CLIENT_ADDR_HEADER).and_then(|client| client.parse().ok());
     let client = client.unwrap_or(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-    let client_msg_no =
-        take_header(request.headers_mut(), CLIENT_MSG_NO_HEADER).filter(|client_msg_no| client_msg_no.len() <= ID_BYTES_MAX);
+    let client_msg_no = take_header(request.headers_mut(), CLIENT_MSG_NO_HEADER)
+        .filter(|client_msg_no| client_msg_no.len() <= ID_BYTES_MAX);
     request.extensions_mut().insert(ConnectInfo(PeerAddr(client)));
     if let Some(node) = take_header(request.headers_mut(), NODE_ID_HEADER).and_then(|node| node.parse().ok()) {
         request.extensions_mut().insert(ForwardedBy(NodeId(node)));
@@ -165,8 +172,8 @@ fn restore_request(mut request: Request) -> Request {
     request
 }
 
-/// A body that is always read to its end, even if its route ignores the rest. Otherwise the connection would break, perhaps before the answer was
-/// read.
+/// A body that is always read to its end, even if its route ignores the rest. Otherwise the connection would break,
+/// perhaps before the answer was read.
 struct DrainOnDrop {
     /// `None` after the end.
     body: Option<Incoming>,
@@ -199,7 +206,9 @@ impl Drop for DrainOnDrop {
     fn drop(&mut self) {
         if let Some(rest) = self.body.take().filter(|body| !body.is_end_stream()) {
             let stop = self.stop.clone();
-            drop(tokio::spawn(async move { stop.run_until_cancelled(timeout(REQUEST_DEADLINE, drain_body(Body::new(rest)))).await }));
+            drop(tokio::spawn(async move {
+                stop.run_until_cancelled(timeout(REQUEST_DEADLINE, drain_body(Body::new(rest)))).await
+            }));
         }
     }
 }

@@ -61,16 +61,19 @@ impl ServingNode {
 
     /// Starts a node that accepts no requests yet.
     fn start_without_routes(id: u32) -> Self {
-        let (folder, gate, (stop_tx, stop_rx)) = (tempfile::tempdir().unwrap(), AdmissionGate::default(), oneshot::channel());
+        let (folder, gate, (stop_tx, stop_rx)) =
+            (tempfile::tempdir().unwrap(), AdmissionGate::default(), oneshot::channel());
         gate.open();
         let server = ProxyServer::new(gate.clone());
-        let (listener, handlers) = (UnixListener::bind(folder.path().join("link.sock")).unwrap(), vec![server.socket_handler()]);
+        let (listener, handlers) =
+            (UnixListener::bind(folder.path().join("link.sock")).unwrap(), vec![server.socket_handler()]);
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let options = ServeOptions { identity: None, raw_handlers: handlers };
                 tokio::select! {
-                    served = wk_rpc::serve(listener, Routes::default(), options, std::future::pending()) => served.unwrap(),
+                    served = wk_rpc::serve(listener, Routes::default(), options, std::future::pending()) =>
+                        served.unwrap(),
                     _ = stop_rx => {}
                 }
             });
@@ -99,7 +102,11 @@ impl Drop for ServingNode {
 
 /// Writes the file in which the cluster daemon says whether clients can log in.
 fn write_serving_lease(folder: &Path, can_deliver: bool, expires_at_ms: u64) {
-    ServingLease::write(Some(&ServingLease { serving_node: 1002, expires_at_ms, can_deliver, ..ServingLease::default() }), folder).unwrap();
+    ServingLease::write(
+        Some(&ServingLease { serving_node: 1002, expires_at_ms, can_deliver, ..ServingLease::default() }),
+        folder,
+    )
+    .unwrap();
 }
 
 /// A follower, and a client of its port.
@@ -131,7 +138,15 @@ impl Follower {
         let token = Secret::default();
         let instance = "api@0".parse().unwrap();
         let auth = crate::http::auth::AuthConfig { token, allowed_origins: [].into() };
-        let state = FollowerState { proxy: proxy.clone(), auth, runtime_dir, table, instance, metrics: metrics.clone(), registry };
+        let state = FollowerState {
+            proxy: proxy.clone(),
+            auth,
+            runtime_dir,
+            table,
+            instance,
+            metrics: metrics.clone(),
+            registry,
+        };
         let (server, _) = listen::serve(
             &listener,
             None,
@@ -143,7 +158,15 @@ impl Follower {
         .unwrap();
         tokio::spawn(server);
         let http = Client::builder().timeout(TEST_TIMEOUT).build().unwrap();
-        Self { table_tx, proxy, tracking_task, address: listener.local_addr().unwrap(), http, folder, _stop: stop.drop_guard() }
+        Self {
+            table_tx,
+            proxy,
+            tracking_task,
+            address: listener.local_addr().unwrap(),
+            http,
+            folder,
+            _stop: stop.drop_guard(),
+        }
     }
 
     fn for_node(serving_node: &ServingNode) -> Self {
@@ -170,8 +193,11 @@ impl Follower {
         };
         let local = pb::Table { epoch: 1, node_id: 1001, ..Default::default() };
         let previous = self.table_tx.borrow().clone();
-        let cluster =
-            ClusterTable { epoch: previous.epoch + 1, nodes: serving_node.map(table).into_iter().collect(), ..Default::default() };
+        let cluster = ClusterTable {
+            epoch: previous.epoch + 1,
+            nodes: serving_node.map(table).into_iter().collect(),
+            ..Default::default()
+        };
         self.table_tx.send_replace(Arc::new(Table::merged(local, cluster, &previous)));
     }
 

@@ -32,7 +32,8 @@ pub(super) struct Upstream {
 impl Upstream {
     /// Finds the api of the serving node in the node table. The api of this node is ignored.
     pub(super) fn find_in_table(table: &Table) -> Option<(NodeId, &Row)> {
-        let rows = table.rows_on_all_nodes(Daemon::Api).filter(|(location, row)| !location.is_local() && row.is_dialable());
+        let rows =
+            table.rows_on_all_nodes(Daemon::Api).filter(|(location, row)| !location.is_local() && row.is_dialable());
         rows.map(|(location, row)| (location.node(), row)).next()
     }
 
@@ -72,7 +73,10 @@ impl tower::Service<Uri> for Connector {
         let upstream = self.0.borrow().clone();
         Box::pin(async move {
             let not_connected = || io::Error::from(io::ErrorKind::NotConnected);
-            let port = Port::ALL.into_iter().find(|port| upstream.host(*port).as_deref() == uri.host()).ok_or_else(not_connected)?;
+            let port = Port::ALL
+                .into_iter()
+                .find(|port| upstream.host(*port).as_deref() == uri.host())
+                .ok_or_else(not_connected)?;
             let (_, path) = upstream.api.ok_or_else(not_connected)?;
             let connected = upstream.replaced.run_until_cancelled(timeout(PROXY_TIMEOUT, connect(path, port))).await;
             let socket = connected.ok_or_else(not_connected)???;
@@ -118,7 +122,11 @@ impl AsyncWrite for ApiConnection {
         Pin::new(&mut self.socket).poll_write(cx, buf)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[io::IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.socket).poll_write_vectored(cx, bufs)
     }
 

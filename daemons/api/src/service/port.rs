@@ -19,12 +19,19 @@ pub(super) type PublicListener = (proxy::Port, TcpListener, Option<Arc<ServerCon
 /// Takes the listeners of the business API and of the port for clients.
 pub(super) fn take_public_listeners(context: &Context) -> Result<Vec<PublicListener>, Failure> {
     let listener = |port: proxy::Port| Some((port, TcpListener::from(context.take_listener(port.name())?)));
-    let http = listener(proxy::Port::Http).ok_or_else(|| Failure::new(Exit::Usage, "the descriptor http was not passed"))?;
+    let http =
+        listener(proxy::Port::Http).ok_or_else(|| Failure::new(Exit::Usage, "the descriptor http was not passed"))?;
     let optional = [proxy::Port::Https, proxy::Port::Clients].into_iter().filter_map(listener);
     let listeners: Vec<_> = std::iter::once(http).chain(optional).collect();
     let has_tls = |port: proxy::Port| port.has_tls(context.config());
-    let tls_config = listeners.iter().any(|(port, _)| has_tls(*port)).then(|| context.certificates(TLS).server_config(&["http/1.1"]));
-    Ok(listeners.into_iter().map(|(port, listener)| (port, listener, tls_config.clone().filter(|_| has_tls(port)))).collect())
+    let tls_config = listeners
+        .iter()
+        .any(|(port, _)| has_tls(*port))
+        .then(|| context.certificates(TLS).server_config(&["http/1.1"]));
+    Ok(listeners
+        .into_iter()
+        .map(|(port, listener)| (port, listener, tls_config.clone().filter(|_| has_tls(port))))
+        .collect())
 }
 
 /// A port that is being served.
@@ -44,7 +51,8 @@ impl RunningPort {
         connection_gauge: IntGauge,
     ) -> std::io::Result<Self> {
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (server, shutdown) = listen::serve(listener, tls_config.cloned(), router, connection_gauge, timeouts, stop.clone())?;
+        let (server, shutdown) =
+            listen::serve(listener, tls_config.cloned(), router, connection_gauge, timeouts, stop.clone())?;
         tasks.spawn(async move {
             if let Err(err) = server.await {
                 tracing::error!(%err, "http server ended");

@@ -26,7 +26,8 @@ async fn in_flight_send_completes_before_exit() {
     api_process.peers.release();
     let (status, response) = sending.await.unwrap().unwrap();
     assert_eq!((status, api_process.exit_code().await), (200, Some(0)), "{response}");
-    let stored: Vec<_> = api_process.peers.state.log.lock().iter().map(|(.., id)| response["data"]["message_id"] == *id).collect();
+    let stored: Vec<_> =
+        api_process.peers.state.log.lock().iter().map(|(.., id)| response["data"]["message_id"] == *id).collect();
     assert_eq!(stored, [true], "the message that was answered, and no other");
 }
 
@@ -37,8 +38,8 @@ async fn listener_stays_open_for_next_generation() {
     assert_eq!(api_process.http.get("/route").await.unwrap().0, 200);
     api_process.terminate();
     assert_eq!(api_process.exit_code().await, Some(0));
-    // No process accepts connections, so the request waits in the listener's queue, and is not refused. Use a new connection, because an open one
-    // might still get an answer.
+    // No process accepts connections, so the request waits in the listener's queue, and is not refused. Use a new
+    // connection, because an open one might still get an answer.
     let new_client = Api::new(api_process.http.base_url()).unwrap();
     let waiting = tokio::time::timeout(std::time::Duration::from_millis(300), new_client.get("/route")).await;
     assert!(waiting.is_err(), "{waiting:?}");

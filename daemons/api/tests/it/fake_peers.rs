@@ -1,4 +1,5 @@
-//! Fakes of the node table, the cluster, a user worker and a channel worker. They have just enough state to answer, and switches that make them fail.
+//! Fakes of the node table, the cluster, a user worker and a channel worker. They have just enough state to answer, and
+//! switches that make them fail.
 
 use std::collections::BTreeMap;
 use std::os::unix::net::UnixListener;
@@ -17,7 +18,9 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
 use wk_link::item::{Body as _, ChannelSend, Encoder, Sendack};
 use wk_link::record::{StoredMessage, encode_message, encode_row};
-use wk_link::{Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent};
+use wk_link::{
+    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent,
+};
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::cluster::v1::data_server::{Data, DataServer};
 use wk_proto::node::v1 as node;
@@ -73,7 +76,13 @@ fn open_api_links(worker: InstanceName, dir: &Path) -> LinkSet {
         quarantine: None,
         on_poison: Arc::new(|item| unreachable!("{item:?}")),
     };
-    LinkSet::start(LinkSetConfig::new(Daemon::Api, worker, 3), table, hooks, &TaskTracker::new(), CancellationToken::new())
+    LinkSet::start(
+        LinkSetConfig::new(Daemon::Api, worker, 3),
+        table,
+        hooks,
+        &TaskTracker::new(),
+        CancellationToken::new(),
+    )
 }
 
 /// Cheap to clone; clones share the state.
@@ -93,7 +102,12 @@ impl FakePeers {
     pub(crate) fn serve_in(&self, dir: &Path) {
         let serve_on = |name: &str, routes: Routes, handlers: Vec<RawHandler>| {
             let listener = UnixListener::bind(dir.join(name)).unwrap();
-            tokio::spawn(serve(listener, routes, ServeOptions { identity: None, raw_handlers: handlers }, std::future::pending()));
+            tokio::spawn(serve(
+                listener,
+                routes,
+                ServeOptions { identity: None, raw_handlers: handlers },
+                std::future::pending(),
+            ));
         };
         let path = |name: &str| dir.join(name).display().to_string();
         let row = |name: &str, incarnation, socket: &str| node::Instance {
@@ -165,7 +179,8 @@ impl FakePeers {
     }
 
     fn fail_if_fenced(&self) -> Result<(), Status> {
-        let is_fenced = self.state.fenced_calls.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
+        let is_fenced =
+            self.state.fenced_calls.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).is_ok();
         if is_fenced { Err(wk_rpc::status::with_code(cluster::Code::Fenced, "not the owner any more")) } else { Ok(()) }
     }
 
@@ -173,7 +188,9 @@ impl FakePeers {
         use cluster::reply::Result as R;
         use cluster::request::Op;
         let result = match request.op.unwrap() {
-            Op::Lookup(lookup) => R::Lookup(cluster::LookupReply { answers: lookup.queries.iter().map(|q| self.lookup(q)).collect() }),
+            Op::Lookup(lookup) => {
+                R::Lookup(cluster::LookupReply { answers: lookup.queries.iter().map(|q| self.lookup(q)).collect() })
+            }
             Op::Read(read) => R::Read(self.read(&read)),
             Op::AllocIds(alloc) => {
                 // Each incarnation of the api gets its own range (lane) of ids, as in a real node.
@@ -203,7 +220,8 @@ impl FakePeers {
                     remove: false,
                 };
                 let cursors = self.state.cursors.lock();
-                let cursors = cursors.iter().filter(|((consumer, _), _)| *consumer == load.consumer).map(cursor).collect();
+                let cursors =
+                    cursors.iter().filter(|((consumer, _), _)| *consumer == load.consumer).map(cursor).collect();
                 R::LoadCursors(cluster::LoadCursorsReply { cursors, applied: vec![self.state.log.lock().len() as u64] })
             }
             Op::Spool(_) => R::Spool(cluster::SpoolReply::default()),
@@ -215,9 +233,13 @@ impl FakePeers {
 
     fn lookup(&self, query: &cluster::Query) -> cluster::Answer {
         let number = match query.of.as_ref().unwrap() {
-            cluster::query::Of::LastSeq(channel) => {
-                self.state.log.lock().iter().filter(|(id, kind, ..)| *id == channel.id && *kind == channel.r#type).count() as u64
-            }
+            cluster::query::Of::LastSeq(channel) => self
+                .state
+                .log
+                .lock()
+                .iter()
+                .filter(|(id, kind, ..)| *id == channel.id && *kind == channel.r#type)
+                .count() as u64,
             _ => 0,
         };
         cluster::Answer { number, ..Default::default() }
@@ -228,8 +250,10 @@ impl FakePeers {
         let log = self.state.log.lock();
         let all: Vec<_> = log.iter().filter(|(id, kind, ..)| *id == channel.id && *kind == channel.r#type).collect();
         let last_seq = all.len() as u64;
-        let in_range: Vec<_> =
-            all.into_iter().filter(|(_, _, seq, ..)| *seq >= read.first && (read.last == 0 || *seq <= read.last)).collect();
+        let in_range: Vec<_> = all
+            .into_iter()
+            .filter(|(_, _, seq, ..)| *seq >= read.first && (read.last == 0 || *seq <= read.last))
+            .collect();
         let limit = usize::try_from(read.limit).unwrap().min(in_range.len());
         let page = if read.newest { &in_range[in_range.len() - limit..] } else { &in_range[..limit] };
         let mut records = BytesMut::new();
@@ -323,7 +347,10 @@ impl Handler for FakePeers {
 
 #[tonic::async_trait]
 impl UserAdmin for FakePeers {
-    async fn set_token(&self, request: Request<worker::SetTokenRequest>) -> Result<Response<worker::SetTokenReply>, Status> {
+    async fn set_token(
+        &self,
+        request: Request<worker::SetTokenRequest>,
+    ) -> Result<Response<worker::SetTokenReply>, Status> {
         self.fail_if_fenced()?;
         self.state.tokens.lock().push(request.into_inner());
         Ok(Response::new(worker::SetTokenReply { status: 200 }))

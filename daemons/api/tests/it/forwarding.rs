@@ -49,9 +49,15 @@ impl Follower {
         let port = |port| {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let (router, connections) = (router(port, state.clone()), state.metrics.connections.clone());
-            let (server, _) =
-                listen::serve(&listener, None, router, connections, port.timeouts(&wk_config::Config::default()), CancellationToken::new())
-                    .unwrap();
+            let (server, _) = listen::serve(
+                &listener,
+                None,
+                router,
+                connections,
+                port.timeouts(&wk_config::Config::default()),
+                CancellationToken::new(),
+            )
+            .unwrap();
             tokio::spawn(server);
             Api::new(format!("http://{}", listener.local_addr().unwrap())).unwrap()
         };
@@ -60,7 +66,8 @@ impl Follower {
 
     fn follow(&self, serving_node: &ApiProcess, node_id: u32) {
         let previous = Arc::clone(&self.table_tx.borrow());
-        let cluster = ClusterTable { epoch: previous.epoch + 1, nodes: vec![serving_node.table(node_id)], ..Default::default() };
+        let cluster =
+            ClusterTable { epoch: previous.epoch + 1, nodes: vec![serving_node.table(node_id)], ..Default::default() };
         let local = node::Table { epoch: 1, node_id: 1001, ..Default::default() };
         self.table_tx.send_replace(Arc::new(Table::merged(local, cluster, &previous)));
     }
@@ -74,7 +81,8 @@ async fn forwarded_send_survives_failover() {
     assert_eq!(follower.http.get("/health").await.unwrap(), first.http.get("/health").await.unwrap());
     follower.http.set_token("u1", "t1", 0).await.unwrap();
     assert_eq!(first.peers.state.tokens.lock()[0].token, "t1");
-    let session = follower.manager.post_ok("/manager/login", &json!({"username": "ann", "password": "pwd"})).await.unwrap();
+    let session =
+        follower.manager.post_ok("/manager/login", &json!({"username": "ann", "password": "pwd"})).await.unwrap();
     assert_eq!(session["username"], "ann");
 
     let peers = first.peers.clone();
@@ -91,9 +99,16 @@ async fn forwarded_send_survives_failover() {
     peers.release();
     let (status, response) = sending.await.unwrap().unwrap();
     assert_eq!(status, 200, "{response}");
-    // The real cluster stores only one of two messages with the same sender, `client_msg_no` and text. The fake cluster stores both.
-    let client_msg_nos: Vec<_> =
-        follower.http.history("u1", "g1", 2).await.unwrap().into_iter().map(|message| message["client_msg_no"].clone()).collect();
+    // The real cluster stores only one of two messages with the same sender, `client_msg_no` and text. The fake cluster
+    // stores both.
+    let client_msg_nos: Vec<_> = follower
+        .http
+        .history("u1", "g1", 2)
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|message| message["client_msg_no"].clone())
+        .collect();
     assert_eq!(client_msg_nos, [response["data"]["client_msg_no"].clone(), response["data"]["client_msg_no"].clone()]);
     next.terminate();
     assert_eq!(next.exit_code().await, Some(0), "idle connections of a copy do not delay the exit");

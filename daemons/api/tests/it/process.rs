@@ -81,7 +81,8 @@ impl ApiProcess {
             http.try_clone().unwrap().into(),
             manager.try_clone().unwrap().into(),
         ];
-        let mappings = fds.into_iter().zip(3..).map(|(parent_fd, child_fd)| FdMapping { parent_fd, child_fd }).collect();
+        let mappings =
+            fds.into_iter().zip(3..).map(|(parent_fd, child_fd)| FdMapping { parent_fd, child_fd }).collect();
         let mut command = Command::new(env!("CARGO_BIN_EXE_wk-api"));
         command
             .env_clear()

@@ -24,7 +24,8 @@ async fn requests_reach_workers_log_and_webhook() {
 
     let mut ids = Vec::new();
     for n in 0..5 {
-        let send = json!({"from_uid": "u1", "channel_id": "u2", "channel_type": 1, "payload": "aGk=", "client_msg_no": format!("n{n}")});
+        let send = json!({"from_uid": "u1", "channel_id": "u2", "channel_type": 1, "payload": "aGk=",
+            "client_msg_no": format!("n{n}")});
         let response = api_process.http.post_ok("/message/send", &send).await.unwrap();
         ids.push(response["data"]["message_id"].as_i64().unwrap());
     }
@@ -35,7 +36,8 @@ async fn requests_reach_workers_log_and_webhook() {
 
     let delivered = webhook_sink.wait_messages(|messages| messages.len() == 5).await.unwrap();
     assert_eq!(delivered.iter().map(|m| m["message_id"].as_i64().unwrap()).collect::<Vec<_>>(), ids);
-    eventually(|| (api_process.peers.state.cursors.lock().get(&("webhook".to_owned(), 0)) == Some(&5)).then_some(())).await;
+    eventually(|| (api_process.peers.state.cursors.lock().get(&("webhook".to_owned(), 0)) == Some(&5)).then_some(()))
+        .await;
     let (status, page) = api_process.manager.get("/metrics").await.unwrap();
     assert_eq!(status, 200);
     assert!(page.contains("wk_api_webhook_messages_total{daemon=\"api\",slot=\"0\"} 5\n"), "{page}");
@@ -57,7 +59,8 @@ async fn charts_work_without_ca_certificates() {
     tokio::spawn(async move { axum::serve(prometheus, axum::Router::new().fallback(response)).await });
     let mut api_process = ApiProcess::start(&url).await;
     api_process.admit().await;
-    let session = api_process.manager.post_ok("/manager/login", &json!({"username": "ann", "password": "pwd"})).await.unwrap();
+    let session =
+        api_process.manager.post_ok("/manager/login", &json!({"username": "ann", "password": "pwd"})).await.unwrap();
     let token = session["token"].as_str().unwrap();
     let (status, chart) = api_process.manager.get(&format!("/metrics/app?Authorization={token}")).await.unwrap();
     assert!(status == 200 && chart.contains(r#""conn_count":4"#), "{chart}");
@@ -108,7 +111,10 @@ async fn failed_store_returns_an_error() {
     let response = api_process.http.post("/message/send", &send).await.unwrap();
     assert_eq!(
         response,
-        (400, json!({"msg": "发送消息失败！", "status": 400, "hint": "the server could not do it: its log has the cause"}))
+        (
+            400,
+            json!({"msg": "发送消息失败！", "status": 400, "hint": "the server could not do it: its log has the cause"})
+        )
     );
     api_process.peers.state.is_failing.store(false, Ordering::SeqCst);
     api_process.http.post_ok("/message/send", &send).await.unwrap();
@@ -122,7 +128,12 @@ async fn internal_request_succeeds_after_admission() {
     let mut api_process = ApiProcess::start("").await;
     let api = api_process.internal_client();
     let send = json!({"from_uid": "u1", "channel_id": "u2", "channel_type": 1, "payload": "aGk="});
-    let request = Request { method: "POST".into(), target: "/message/send".into(), headers: Vec::new(), body: send.to_string().into() };
+    let request = Request {
+        method: "POST".into(),
+        target: "/message/send".into(),
+        headers: Vec::new(),
+        body: send.to_string().into(),
+    };
     let pending_call = tokio::spawn(async move { api.call(request, TEST_TIMEOUT).await });
     api_process.admit().await;
     let response = pending_call.await.unwrap().unwrap();

@@ -1,4 +1,5 @@
-// The guide `docs/app.md` as its readers follow it: its files as printed, its commands as printed, two people in two browsers.
+// The guide `docs/app.md` as its readers follow it: its files as printed, its commands as printed, two people in two
+// browsers.
 import assert from 'node:assert/strict';
 import { spawn, execFileSync } from 'node:child_process';
 import { createHmac } from 'node:crypto';

@@ -1,7 +1,7 @@
 //! Connects openraft to the daemon's [`StateMachine`].
 //!
-//! Committed entries are collected into chunks, and the state machine writes each chunk as one batch. The adapter encodes the applied position as a
-//! record, which the state machine stores in the same batch.
+//! Committed entries are collected into chunks, and the state machine writes each chunk as one batch. The adapter
+//! encodes the applied position as a record, which the state machine stores in the same batch.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -34,7 +34,8 @@ pub(crate) struct Position {
     pub(crate) membership: StoredMembership,
 }
 
-/// Content of an openraft snapshot. `Some`: rows that another node has sent. `None`: the rows of this node, which are only read when they are sent.
+/// Content of an openraft snapshot. `Some`: rows that another node has sent. `None`: the rows of this node, which are
+/// only read when they are sent.
 pub(crate) type SnapshotRows = Option<StagedSnapshot>;
 
 /// State that the adapter shares with the rest of the group.
@@ -48,8 +49,8 @@ pub(crate) struct Progress {
     pub(crate) running: AtomicBool,
     /// Log index of the last snapshot sent to each node. The node needs the log from there on.
     pub(crate) sent_snapshot_indexes: Mutex<BTreeMap<NodeId, u64>>,
-    /// Newest term whose leader knows which entries this process really has. An earlier process may have confirmed entries that are now
-    /// lost.
+    /// Newest term whose leader knows which entries this process really has. An earlier process may have confirmed
+    /// entries that are now lost.
     pub(crate) verified_term: AtomicU64,
     /// Whether this node has applied entries that the leader does not have.
     pub(crate) diverged: AtomicBool,
@@ -79,7 +80,8 @@ pub(crate) struct StateMachineAdapter {
     pub(crate) progress: Arc<Progress>,
     pub(crate) log: GroupLog,
     pub(crate) on_fatal: FatalHook,
-    /// Whether the applied position that the state machine reports next is known to be on disk. True after a start of the process.
+    /// Whether the applied position that the state machine reports next is known to be on disk. True after a start of
+    /// the process.
     pub(crate) applied_is_durable: bool,
 }
 
@@ -135,7 +137,9 @@ impl StateMachineAdapter {
         let responses = self.machine.get_mut().apply(&context, chunk.entries);
         let responses = responses.map_err(|error| self.report_fatal(error))?;
         if responses.len() != command_count {
-            return Err(self.report_fatal(MachineError { what: "machine answered another number of commands", source: None }));
+            return Err(
+                self.report_fatal(MachineError { what: "machine answered another number of commands", source: None })
+            );
         }
         *self.progress.applied.lock() = position.clone();
         self.log.set_applied(context.index);
@@ -172,8 +176,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         *self.progress.applied.lock() = position.clone();
         if let Some(id) = log_id {
             self.log.set_applied(id.index);
-            // Only the first reported position is known to be on disk. openraft asks again after it has replayed entries, which are not
-            // flushed yet.
+            // Only the first reported position is known to be on disk. openraft asks again after it has replayed
+            // entries, which are not flushed yet.
             if self.applied_is_durable {
                 self.log.set_flushed(id.index);
                 *self.progress.flushed.lock() = position;
@@ -202,10 +206,10 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         Ok(())
     }
 
-    /// For openraft a snapshot is only a position, because the state is already in the database. Its rows are read only when it is sent to a follower
-    /// ([`crate::snapshot`]).
-    /// Without `force` only flushed entries count, because the caller wants to purge the log. With `force`, during recovery, all applied entries
-    /// count. The log store itself refuses to purge entries that are not flushed.
+    /// For openraft a snapshot is only a position, because the state is already in the database. Its rows are read only
+    /// when it is sent to a follower ([`crate::snapshot`]).
+    /// Without `force` only flushed entries count, because the caller wants to purge the log. With `force`, during
+    /// recovery, all applied entries count. The log store itself refuses to purge entries that are not flushed.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<PositionSnapshotBuilder> {
         let position = if force { &self.progress.applied } else { &self.progress.flushed };
         Some(PositionSnapshotBuilder { position: position.lock().clone() })
@@ -215,7 +219,11 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         PositionSnapshotBuilder { position: self.progress.flushed.lock().clone() }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMetaOf<TypeConfig>, snapshot_rows: SnapshotRows) -> Result<(), io::Error> {
+    async fn install_snapshot(
+        &mut self,
+        meta: &SnapshotMetaOf<TypeConfig>,
+        snapshot_rows: SnapshotRows,
+    ) -> Result<(), io::Error> {
         let position = Position { log_id: meta.last_log_id, membership: meta.last_membership.clone() };
         let context = self.apply_context(&position);
         // openraft's test suite installs snapshots without rows.
@@ -223,7 +231,8 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
             return Err(self.report_fatal(MachineError { what: "a copy without rows", source: None }));
         };
         let (rows, applied_record) = (self.rows.clone(), context.applied_record);
-        // Installing the files of a large group takes seconds. On a blocking thread, it does not delay the other groups.
+        // Installing the files of a large group takes seconds. On a blocking thread, it does not delay the other
+        // groups.
         let installed = tokio::task::spawn_blocking(move || rows.install(staged, &applied_record)).await;
         let installed = installed.map_err(|error| MachineError::new("take a copy in", error));
         installed

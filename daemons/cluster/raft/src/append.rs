@@ -1,14 +1,17 @@
 //! Accepts entries from a leader, and compares the leader's log with the local state.
 //!
-//! A disk may lose recent writes, for example after a rollback to a snapshot of the machine, or with a copied folder. There are two signs of this.
+//! A disk may lose recent writes, for example after a rollback to a snapshot of the machine, or with a copied folder.
+//! There are two signs of this.
 //!
-//! - **This node has fewer entries than it had confirmed.** A leader's request without entries always refers to an entry that this node has
-//!   confirmed. If the log does not have that entry, confirmed entries are missing. This node records this on disk before it answers, and the leader
-//!   sends the missing entries again. Until then, this node votes only for candidates that have all of them. A mismatch in a request with entries
-//!   proves nothing, because a new leader also uses such requests to find the point where the logs differ. So after a restart, this node answers
+//! - **This node has fewer entries than it had confirmed.** A leader's request without entries always refers to an
+//!   entry that this node has confirmed. If the log does not have that entry, confirmed entries are missing. This node
+//!   records this on disk before it answers, and the leader sends the missing entries again. Until then, this node
+//!   votes only for candidates that have all of them. A mismatch in a request with entries proves nothing, because a
+//!   new leader also uses such requests to find the point where the logs differ. So after a restart, this node answers
 //!   such mismatches with an error until the leader has sent a request without entries.
-//! - **This node has applied entries that the leader does not have.** Then nodes with old disks have formed a majority, and messages are lost. This
-//!   node accepts no more entries of the group until [`crate::Groups::abandon_diverged`] and a restart have prepared it for a full snapshot.
+//! - **This node has applied entries that the leader does not have.** Then nodes with old disks have formed a majority,
+//!   and messages are lost. This node accepts no more entries of the group until [`crate::Groups::abandon_diverged`]
+//!   and a restart have prepared it for a full snapshot.
 
 use std::cmp::Ordering;
 use std::future::ready;
@@ -36,8 +39,8 @@ pub(crate) enum LogMatch {
     Diverged,
 }
 
-/// Compares one request with the last applied entry. Terms never decrease along a log. So an entry whose term does not fit its index proves that the
-/// logs differ.
+/// Compares one request with the last applied entry. Terms never decrease along a log. So an entry whose term does not
+/// fit its index proves that the logs differ.
 fn match_log(applied: &LogId, request: &AppendRequest) -> LogMatch {
     let AppendRequest { prev_log_id, entries, leader_commit: committed, .. } = request;
     let last = entries.last().map(|entry| entry.log_id).or(*prev_log_id);
@@ -65,7 +68,12 @@ struct FirstRequest {
 impl FirstRequest {
     fn from_request(request: &AppendRequest) -> Self {
         let AppendRequest { vote, prev_log_id, leader_commit, entries } = request;
-        Self { term: vote.leader_id.term, prev_log_id: *prev_log_id, is_empty: entries.is_empty(), leader_commit: *leader_commit }
+        Self {
+            term: vote.leader_id.term,
+            prev_log_id: *prev_log_id,
+            is_empty: entries.is_empty(),
+            leader_commit: *leader_commit,
+        }
     }
 }
 
@@ -88,7 +96,9 @@ pub(crate) fn serve(group: &Group, frames: Frames) -> Replies {
     Box::pin(stream::unfold((results, Some(pending)), |(mut results, mut pending)| async move {
         let result = results.next().await?.map_err(|_| NetworkError::Refused);
         let reply = match (result, pending.take()) {
-            (Ok(result), Some(pending)) => pending.check_first_response(&result).await.map(|()| append_reply_encode(&result)),
+            (Ok(result), Some(pending)) => {
+                pending.check_first_response(&result).await.map(|()| append_reply_encode(&result))
+            }
             (result, _) => result.map(|result| append_reply_encode(&result)),
         };
         Some((reply, (results, None)))
@@ -104,18 +114,23 @@ struct PendingStream {
 impl PendingStream {
     /// Checks the first response of a stream, which shows whether this node lacks entries that it had confirmed.
     async fn check_first_response(&self, result: &StreamAppendResult<TypeConfig>) -> Result<(), NetworkError> {
-        let (Some(inner), Some(first)) = (self.inner.upgrade(), self.first.get()) else { return Err(NetworkError::Refused) };
+        let (Some(inner), Some(first)) = (self.inner.upgrade(), self.first.get()) else {
+            return Err(NetworkError::Refused);
+        };
         let Inner { id, log, progress, .. } = &*inner;
         let recorded = match (result, first.prev_log_id) {
-            // A committed entry of the leader's own term comes after all entries that were acknowledged earlier. So it shows how much this
-            // node needs.
-            (Ok(_), _) => log.update_lost_entries(first.leader_commit.filter(|id| id.leader_id.term == first.term)).await,
+            // A committed entry of the leader's own term comes after all entries that were acknowledged earlier. So it
+            // shows how much this node needs.
+            (Ok(_), _) => {
+                log.update_lost_entries(first.leader_commit.filter(|id| id.leader_id.term == first.term)).await
+            }
             (Err(StreamAppendError::Conflict(_)), Some(confirmed)) if first.is_empty => {
                 if !log.has_lost_entries() {
                     tracing::error!(
                         group = id.0,
                         confirmed = confirmed.index,
-                        "this node lacks entries that it had confirmed: its disk was rolled back, or has lost writes. It fetches them again"
+                        "this node lacks entries that it had confirmed: its disk was rolled back, or has lost writes. \
+                         It fetches them again"
                     );
                 }
                 log.record_lost_entries(first.leader_commit.max(Some(confirmed)).unwrap_or(confirmed)).await
@@ -134,15 +149,16 @@ impl PendingStream {
 }
 
 impl Inner {
-    /// Compares a request with the entries applied here. After a difference was found, every request counts as different.
+    /// Compares a request with the entries applied here. After a difference was found, every request counts as
+    /// different.
     pub(crate) fn compare_log(&self, request: &AppendRequest) -> LogMatch {
         let Some(applied) = self.progress.applied.lock().log_id else { return LogMatch::Matches };
         if self.progress.diverged.load(Relaxed) {
             return LogMatch::Diverged;
         }
         // Older leaders prove nothing, and their requests are refused anyway.
-        let is_current_leader =
-            self.log.vote().is_none_or(|vote| request.vote >= vote) && request.vote.leader_id.term >= applied.leader_id.term;
+        let is_current_leader = self.log.vote().is_none_or(|vote| request.vote >= vote)
+            && request.vote.leader_id.term >= applied.leader_id.term;
         let log_match = if is_current_leader { match_log(&applied, request) } else { LogMatch::Inconclusive };
         if log_match == LogMatch::Diverged {
             self.record_divergence(&applied);
@@ -156,7 +172,8 @@ impl Inner {
             tracing::error!(
                 group = self.id.0,
                 applied = applied.index,
-                "messages are lost: this node had stored entries that the others do not have, because their disks were rolled back"
+                "messages are lost: this node had stored entries that the others do not have, because their disks were \
+                 rolled back"
             );
         }
     }
@@ -178,7 +195,12 @@ mod tests {
             let entries = entries.iter().copied().map(entry).collect();
             match_log(
                 &log_id(5, 200),
-                &AppendRequest { vote: Vote::new_committed(9, 1), prev_log_id: id(prev), entries, leader_commit: id(committed) },
+                &AppendRequest {
+                    vote: Vote::new_committed(9, 1),
+                    prev_log_id: id(prev),
+                    entries,
+                    leader_commit: id(committed),
+                },
             )
         };
         assert_eq!(match_log_for(None, &[], None), LogMatch::Inconclusive, "a new leader knows nothing yet");
@@ -189,8 +211,16 @@ mod tests {
             LogMatch::Inconclusive,
             "the leader searches for the first difference"
         );
-        assert_eq!(match_log_for(Some((9, 300)), &[], None), LogMatch::Matches, "earlier entries are compared after a mismatch");
-        assert_eq!(match_log_for(None, &[], Some((9, 150))), LogMatch::Diverged, "an earlier index is committed in a later term");
+        assert_eq!(
+            match_log_for(Some((9, 300)), &[], None),
+            LogMatch::Matches,
+            "earlier entries are compared after a mismatch"
+        );
+        assert_eq!(
+            match_log_for(None, &[], Some((9, 150))),
+            LogMatch::Diverged,
+            "an earlier index is committed in a later term"
+        );
         assert_eq!(match_log_for(Some((5, 149)), &[(9, 150)], None), LogMatch::Diverged);
         assert_eq!(match_log_for(Some((5, 199)), &[(9, 200), (9, 201)], None), LogMatch::Diverged);
         assert_eq!(match_log_for(Some((9, 200)), &[], None), LogMatch::Diverged);

@@ -1,7 +1,7 @@
 //! Encodes everything that raft stores or sends: log entries, metadata, applied records, and frames for other nodes.
 //!
-//! Numbers are big endian, and each record begins with a version byte. Decoders read bytes from disk and from other nodes. They never panic, and
-//! return `None` for unknown data. Recorded examples are in `testdata/raft/v1`.
+//! Numbers are big endian, and each record begins with a version byte. Decoders read bytes from disk and from other
+//! nodes. They never panic, and return `None` for unknown data. Recorded examples are in `testdata/raft/v1`.
 
 mod restore;
 
@@ -133,8 +133,8 @@ pub(crate) fn new_record(capacity: usize) -> BytesMut {
 }
 
 pub(crate) fn put_length(out: &mut BytesMut, length: usize) {
-    // INVARIANT: every value is smaller than a frame, so its length fits into 32 bits. If it did not, every decoder would refuse the
-    // record.
+    // INVARIANT: every value is smaller than a frame, so its length fits into 32 bits. If it did not, every decoder
+    // would refuse the record.
     out.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
 }
 

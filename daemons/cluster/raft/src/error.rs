@@ -12,7 +12,8 @@ pub enum ProposeError {
         /// The leader, if known.
         leader_hint: Option<NodeId>,
     },
-    /// No node leads, or the lease of this leader has expired. Nothing was written. The caller may retry after an election timeout.
+    /// No node leads, or the lease of this leader has expired. Nothing was written. The caller may retry after an
+    /// election timeout.
     #[error("the group has no leader")]
     NoLeader,
     /// Too many commands are in flight, or the command is too large. Nothing was written.
@@ -21,8 +22,8 @@ pub enum ProposeError {
     /// The group has stopped after a storage failure. The process will end soon.
     #[error("the group failed")]
     Fatal,
-    /// It is unknown whether the command is or will be applied: this node lost the leadership, or the group was closed, while the command was in
-    /// flight. Only idempotent commands should be retried.
+    /// It is unknown whether the command is or will be applied: this node lost the leadership, or the group was closed,
+    /// while the command was in flight. Only idempotent commands should be retried.
     #[error("the outcome is unknown")]
     UnknownOutcome,
 }
@@ -56,8 +57,8 @@ pub enum OpenError {
     /// The system refused to start a thread.
     #[error("start threads for raft groups")]
     SpawnThreads(#[source] std::io::Error),
-    /// The database has applied an entry that is missing in the log, and this node is the only voter. Without this error, raft would
-    /// silently reuse the index for another entry.
+    /// The database has applied an entry that is missing in the log, and this node is the only voter. Without this
+    /// error, raft would silently reuse the index for another entry.
     #[error("the log of group {group} ends before its state, which has entry {applied}")]
     LogBehindState {
         group: GroupId,

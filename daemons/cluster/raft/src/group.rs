@@ -26,7 +26,8 @@ use crate::options::RaftOptions;
 use crate::proposal::{AppliedProposal, ProposeCallback};
 use crate::purge::{PeerProgress, PurgeBounds};
 use crate::types::{
-    Command, InFlight, LogId, Membership, ProposalResponder, TypeConfig, from_raw_node_id, leader_hint_from, to_raw_node_id,
+    Command, InFlight, LogId, Membership, ProposalResponder, TypeConfig, from_raw_node_id, leader_hint_from,
+    to_raw_node_id,
 };
 
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachineAdapter>;
@@ -96,8 +97,8 @@ pub(crate) struct Inner {
     /// Whether this node is the only member. Then there are no timer ticks, and reads need no quorum.
     pub(crate) is_sole_member: AtomicBool,
     pub(crate) closed: AtomicBool,
-    /// Time at which the group was opened. Set only if an earlier process may have promised a leader not to vote for others. Then this node
-    /// does not vote until that promise has expired.
+    /// Time at which the group was opened. Set only if an earlier process may have promised a leader not to vote for
+    /// others. Then this node does not vote until that promise has expired.
     pub(crate) restarted_at: Option<Instant>,
 }
 
@@ -130,21 +131,24 @@ impl Group {
         self.inner.id
     }
 
-    /// Runtime on which the group runs. Tasks that often call the group should run there too, to avoid switches between threads.
+    /// Runtime on which the group runs. Tasks that often call the group should run there too, to avoid switches between
+    /// threads.
     pub fn runtime(&self) -> &Handle {
         &self.inner.runtime
     }
 
-    /// Whether the group has no members yet. It then waits for [`Group::initialize`], or for a leader that adds this node.
+    /// Whether the group has no members yet. It then waits for [`Group::initialize`], or for a leader that adds this
+    /// node.
     pub fn is_pristine(&self) -> bool {
         self.inner.log.is_pristine()
     }
 
-    /// Creates a new group in which all `members` vote. Each member may call this with the same list. If this node is the only voter, it leads the
-    /// group when this returns.
+    /// Creates a new group in which all `members` vote. Each member may call this with the same list. If this node is
+    /// the only voter, it leads the group when this returns.
     ///
     /// # Errors
-    /// [`GroupError::AlreadyInitialized`], [`GroupError::InvalidMembers`], [`GroupError::Timeout`], [`GroupError::Fatal`].
+    /// [`GroupError::AlreadyInitialized`], [`GroupError::InvalidMembers`], [`GroupError::Timeout`],
+    /// [`GroupError::Fatal`].
     pub async fn initialize(&self, members: &[NodeId]) -> Result<(), GroupError> {
         let nodes: BTreeMap<u64, ()> = members.iter().map(|node| (to_raw_node_id(*node), ())).collect();
         if !members.contains(&self.inner.node) {
@@ -162,7 +166,8 @@ impl Group {
         if members.iter().all(|node| *node == self.inner.node) { self.lead_as_sole_member().await } else { Ok(()) }
     }
 
-    /// Makes this node the leader of a group without other members. It needs no timers: it elects itself at once, and its lease never expires.
+    /// Makes this node the leader of a group without other members. It needs no timers: it elects itself at once, and
+    /// its lease never expires.
     pub(crate) async fn lead_as_sole_member(&self) -> Result<(), GroupError> {
         let raft = &self.inner.raft;
         raft.runtime_config().tick(false);
@@ -202,7 +207,9 @@ impl Group {
                     Ok(()) => return Ok(()),
                     Err(ReadError::Fatal) => return Err(GroupError::Fatal),
                     // The first entry of the new leader is not committed yet, or another node has become the leader.
-                    Err(ReadError::NotLeader { .. } | ReadError::NoLeader) => tokio::time::sleep(LEADER_POLL_INTERVAL).await,
+                    Err(ReadError::NotLeader { .. } | ReadError::NoLeader) => {
+                        tokio::time::sleep(LEADER_POLL_INTERVAL).await
+                    }
                 }
             }
         };
@@ -215,7 +222,8 @@ impl Group {
         condition: impl Fn(&RaftMetrics<TypeConfig>) -> bool + Send,
     ) -> Result<RaftMetrics<TypeConfig>, GroupError> {
         let wait = self.inner.raft.wait(Some(timeout));
-        let metrics = wait.metrics(move |metrics| metrics.running_state.is_err() || condition(metrics), "condition").await;
+        let metrics =
+            wait.metrics(move |metrics| metrics.running_state.is_err() || condition(metrics), "condition").await;
         match metrics {
             Ok(metrics) if metrics.running_state.is_err() => Err(GroupError::Fatal),
             Ok(metrics) => Ok(metrics),
@@ -234,9 +242,9 @@ impl Group {
         outcome_rx.await.unwrap_or(Err(ProposeError::UnknownOutcome))
     }
 
-    /// Proposes a command, and calls `callback` once with the outcome, at the latest when the group stops. This neither waits nor spawns a task. If a
-    /// limit of [`RaftOptions`] is reached, the outcome is [`ProposeError::Overloaded`]. Commands of one caller enter the log in the order of the
-    /// calls.
+    /// Proposes a command, and calls `callback` once with the outcome, at the latest when the group stops. This neither
+    /// waits nor spawns a task. If a limit of [`RaftOptions`] is reached, the outcome is [`ProposeError::Overloaded`].
+    /// Commands of one caller enter the log in the order of the calls.
     pub fn propose_with(&self, command: Bytes, callback: ProposeCallback) {
         let inner = &self.inner;
         if inner.closed.load(Ordering::Relaxed) {
@@ -245,7 +253,11 @@ impl Group {
         }
         let options = &inner.options;
         let permit = if command.len() <= options.command_bytes_max {
-            inner.in_flight.try_acquire(command.len(), options.proposals_in_flight_max, options.proposal_bytes_in_flight_max)
+            inner.in_flight.try_acquire(
+                command.len(),
+                options.proposals_in_flight_max,
+                options.proposal_bytes_in_flight_max,
+            )
         } else {
             None
         };
@@ -254,15 +266,17 @@ impl Group {
             return;
         };
         let send = inner.raft.client_write_ff(Command(command), Some(ProposalResponder::new(callback, permit)));
-        // The channel of openraft has more capacity than there are permits, so the first poll sends the command. `unconstrained` keeps tokio's
-        // cooperative budget from delaying it. If sending fails anyway, the responder is dropped, and reports an unknown outcome.
+        // The channel of openraft has more capacity than there are permits, so the first poll sends the command.
+        // `unconstrained` keeps tokio's cooperative budget from delaying it. If sending fails anyway, the responder is
+        // dropped, and reports an unknown outcome.
         if !matches!(tokio::task::unconstrained(send).now_or_never(), Some(Ok(()))) {
             tracing::debug!(group = inner.id.0, "proposal not taken by the consensus core");
         }
     }
 
-    /// Confirms that this node still leads, and waits until everything acknowledged before the call is applied here. Reads of the group's rows after
-    /// that are linearizable. Without other members this returns at once. Otherwise the leader's lease decides, without a message to other nodes.
+    /// Confirms that this node still leads, and waits until everything acknowledged before the call is applied here.
+    /// Reads of the group's rows after that are linearizable. Without other members this returns at once. Otherwise the
+    /// leader's lease decides, without a message to other nodes.
     ///
     /// # Cancel safety
     /// Safe.
@@ -275,12 +289,14 @@ impl Group {
         loop {
             return match self.inner.raft.ensure_linearizable(ReadPolicy::LeaseRead).await {
                 Ok(_) => Ok(()),
-                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => Err(match leader_hint_from(&forward) {
-                    Some(leader_hint) => ReadError::NotLeader { leader_hint },
-                    None => ReadError::NoLeader,
-                }),
-                // If only one other voter is reachable, a single late response lets the lease expire, which happens on a busy machine. So
-                // retry for a while.
+                Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                    Err(match leader_hint_from(&forward) {
+                        Some(leader_hint) => ReadError::NotLeader { leader_hint },
+                        None => ReadError::NoLeader,
+                    })
+                }
+                // If only one other voter is reachable, a single late response lets the lease expire, which happens on
+                // a busy machine. So retry for a while.
                 Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) if Instant::now() < deadline => {
                     tokio::time::sleep(LEADER_POLL_INTERVAL).await;
                     continue;
@@ -300,7 +316,9 @@ impl Group {
         Ok(entry.map(|entry| LogEntryInfo {
             term: entry.log_id.leader_id.term,
             members: match &entry.payload {
-                EntryPayload::Membership(members) => members.nodes().filter_map(|(node, ())| from_raw_node_id(*node)).collect(),
+                EntryPayload::Membership(members) => {
+                    members.nodes().filter_map(|(node, ())| from_raw_node_id(*node)).collect()
+                }
                 _ => Vec::new(),
             },
             command: match entry.payload {
@@ -341,7 +359,8 @@ impl Group {
 
     fn followers(&self, metrics: &RaftMetrics<TypeConfig>) -> Vec<Follower> {
         let last_ack = |node: &u64| metrics.heartbeat.as_ref()?.get(node)?.as_ref();
-        let replicas = metrics.replication.iter().flatten().filter(|(node, _)| **node != to_raw_node_id(self.inner.node));
+        let replicas =
+            metrics.replication.iter().flatten().filter(|(node, _)| **node != to_raw_node_id(self.inner.node));
         let follower = |(node, matched_index): (&u64, &Option<LogId>)| {
             Some(Follower {
                 node: from_raw_node_id(*node)?,
@@ -376,21 +395,25 @@ impl Group {
     /// Limits for purging the log. `None`: nothing is flushed yet.
     pub(crate) fn purge_bounds(&self, network: &dyn Network) -> Option<PurgeBounds> {
         let Inner { id, log, progress, options, .. } = &*self.inner;
-        let mut peers: BTreeMap<NodeId, PeerProgress> = network.peer_progress(*id).into_iter().map(|peer| (peer.node, peer)).collect();
+        let mut peers: BTreeMap<NodeId, PeerProgress> =
+            network.peer_progress(*id).into_iter().map(|peer| (peer.node, peer)).collect();
         for Follower { node, matched_index, since_last_ack } in self.status().followers {
             // A node that was sent a snapshot needs only the log after it.
             let snapshot_index = progress.sent_snapshot_indexes.lock().get(&node).copied();
-            let is_reachable = since_last_ack.is_some_and(|since_last_ack| since_last_ack < options.election_timeout_max);
+            let is_reachable =
+                since_last_ack.is_some_and(|since_last_ack| since_last_ack < options.election_timeout_max);
             let peer = peers.entry(node).or_insert(PeerProgress { node, matched_index: 0, is_reachable });
-            (peer.matched_index, peer.is_reachable) =
-                (peer.matched_index.max(matched_index.max(snapshot_index).unwrap_or(0)), peer.is_reachable || is_reachable);
+            (peer.matched_index, peer.is_reachable) = (
+                peer.matched_index.max(matched_index.max(snapshot_index).unwrap_or(0)),
+                peer.is_reachable || is_reachable,
+            );
         }
         let peers: Vec<PeerProgress> = peers.into_values().collect();
         Some(PurgeBounds::compute(*id, log.purged().unwrap_or(0), log.flushed()?, &peers, |from| log.bytes_since(from)))
     }
 
-    /// Purges the log up to `upto`, an index that [`Group::purge_bounds`] allows. Does nothing if that would remove fewer than `step_entries`
-    /// entries, because each purge writes a range tombstone.
+    /// Purges the log up to `upto`, an index that [`Group::purge_bounds`] allows. Does nothing if that would remove
+    /// fewer than `step_entries` entries, because each purge writes a range tombstone.
     ///
     /// # Errors
     /// [`GroupError::Timeout`]: the next call will retry. [`GroupError::Fatal`].
@@ -404,7 +427,9 @@ impl Group {
         self.inner.raft.trigger().snapshot().await.map_err(fatal)?;
         self.wait_for_metrics(PURGE_TIMEOUT, is_covered).await?;
         self.inner.raft.trigger().purge_log(upto).await.map_err(fatal)?;
-        self.wait_for_metrics(PURGE_TIMEOUT, move |metrics| metrics.purged.is_some_and(|id| id.index >= upto)).await.map(drop)
+        self.wait_for_metrics(PURGE_TIMEOUT, move |metrics| metrics.purged.is_some_and(|id| id.index >= upto))
+            .await
+            .map(drop)
     }
 
     /// Stops the group. Proposals in flight are answered, perhaps with an unknown outcome. The rows of the group stay.
@@ -413,7 +438,8 @@ impl Group {
         if let Err(error) = self.inner.raft.shutdown().await {
             tracing::warn!(group = self.inner.id.0, err = %error, "group did not stop cleanly");
         }
-        // The task of the state machine may still be applying committed entries. It must end before the group is opened again.
+        // The task of the state machine may still be applying committed entries. It must end before the group is opened
+        // again.
         if self.inner.progress.adapter_dropped.acquire().await.is_ok() {
             tracing::error!(group = self.inner.id.0, "closing mark of a state machine gave a permit");
         }

@@ -39,7 +39,8 @@ mod threads;
 enum GroupState {
     Opening,
     Open(Group),
-    /// The group was closed. The position is the last one on disk, because later applied entries may not survive a crash.
+    /// The group was closed. The position is the last one on disk, because later applied entries may not survive a
+    /// crash.
     Closed(Position),
 }
 
@@ -61,7 +62,8 @@ pub struct Groups {
     shared: Arc<Shared>,
 }
 
-/// Logs the failure and aborts the process, because a node that works only in part does more harm than one that is down.
+/// Logs the failure and aborts the process, because a node that works only in part does more harm than one that is
+/// down.
 fn abort(group: GroupId, error: &MachineError) {
     let cause = error.source.as_ref().map(ToString::to_string).unwrap_or_default();
     tracing::error!(group = group.0, err = %error, %cause, "state machine failed, aborting");
@@ -114,8 +116,8 @@ impl Groups {
         self.shared.node
     }
 
-    /// Opens a group: reads its log, replays entries that the state machine has lost, and starts raft. If this node is the only voter, it leads the
-    /// group when this returns.
+    /// Opens a group: reads its log, replays entries that the state machine has lost, and starts raft. If this node is
+    /// the only voter, it leads the group when this returns.
     ///
     /// # Cancel safety
     /// After a cancelled call, this process cannot open the group any more.
@@ -158,23 +160,30 @@ impl Groups {
 
     /// Checks that the log has all entries that the state machine has applied.
     ///
-    /// If this node is the only voter, a missing entry always means data loss, because entries are synced to the log before they are
-    /// applied. If there are other voters, the state may just come from a snapshot that is newer than the log. But the log may also be
-    /// lost, and then this node does not know what it had confirmed. So it does not vote until a leader has told it which entries are
-    /// committed.
+    /// If this node is the only voter, a missing entry always means data loss, because entries are synced to the log
+    /// before they are applied. If there are other voters, the state may just come from a snapshot that is newer than
+    /// the log. But the log may also be lost, and then this node does not know what it had confirmed. So it does not
+    /// vote until a leader has told it which entries are committed.
     async fn check_log(&self, id: GroupId, log: &GroupLog, machine: &mut dyn StateMachine) -> Result<(), OpenError> {
         let state_error = |detail: String| OpenError::UnreadableState { group: id, detail };
-        let mark_log_lost = || log.set_defects(ReplicaDefects { required_log_id: Some(unknown_log_id()), ..log.defects() });
+        let mark_log_lost =
+            || log.set_defects(ReplicaDefects { required_log_id: Some(unknown_log_id()), ..log.defects() });
         if self.shared.options.log_lost {
             return mark_log_lost().await.map_err(|error| state_error(error.to_string()));
         }
-        let Some(record) = machine.applied_record().map_err(|error| state_error(error.to_string()))? else { return Ok(()) };
+        let Some(record) = machine.applied_record().map_err(|error| state_error(error.to_string()))? else {
+            return Ok(());
+        };
         let (applied, membership) =
             codec::applied_decode(record).ok_or_else(|| state_error("applied record has an unknown shape".into()))?;
         let Some(applied) = applied.filter(|applied| !log.covers(applied)) else { return Ok(()) };
         let (loss_accepted, local_id) = (self.shared.options.accept_log_loss, to_raw_node_id(self.shared.node));
         if !membership.membership().voter_ids().eq([local_id]) {
-            return if loss_accepted { Ok(()) } else { mark_log_lost().await.map_err(|error| state_error(error.to_string())) };
+            return if loss_accepted {
+                Ok(())
+            } else {
+                mark_log_lost().await.map_err(|error| state_error(error.to_string()))
+            };
         }
         if !loss_accepted {
             return Err(OpenError::LogBehindState { group: id, applied: applied.index });
@@ -188,7 +197,9 @@ impl Groups {
         let (rows, empty_record) = (machine.rows(), codec::applied_encode(None, &StoredMembership::default()));
         let map_error = |error: StoreError| MachineError::new("remove a state that the others do not have", error);
         let emptied = tokio::task::spawn_blocking(move || rows.install(StagedSnapshot::default(), &empty_record)).await;
-        emptied.map_err(|error| MachineError::new("remove a state that the others do not have", error))?.map_err(map_error)?;
+        emptied
+            .map_err(|error| MachineError::new("remove a state that the others do not have", error))?
+            .map_err(map_error)?;
         machine.on_snapshot_installed()?;
         let defects = ReplicaDefects { required_log_id: Some(unknown_log_id()), is_abandoned: false, ..log.defects() };
         log.clear(defects).await.map_err(|error| MachineError::new("remove a log that the others do not have", error))
@@ -201,15 +212,19 @@ impl Groups {
         mut prior_flushed: Option<Position>,
     ) -> Result<Group, OpenError> {
         let shared = &self.shared;
-        let state_error = |detail: &dyn std::fmt::Display| OpenError::UnreadableState { group: id, detail: detail.to_string() };
+        let state_error =
+            |detail: &dyn std::fmt::Display| OpenError::UnreadableState { group: id, detail: detail.to_string() };
         let rows = machine.rows();
         let map_error = |error| state_error(&format!("{error}: {}", snapshot::source_text(&error)));
         if rows.has_pending_install().map_err(map_error)? {
             let owned_rows = rows.clone();
-            let resumed = tokio::task::spawn_blocking(move || owned_rows.resume_install()).await.map_err(|error| state_error(&error))?;
+            let resumed = tokio::task::spawn_blocking(move || owned_rows.resume_install())
+                .await
+                .map_err(|error| state_error(&error))?;
             resumed.map_err(map_error)?;
         }
-        let log = GroupLog::open(id, Arc::clone(&shared.backend), shared.writer.clone()).map_err(|error| state_error(&error))?;
+        let log = GroupLog::open(id, Arc::clone(&shared.backend), shared.writer.clone())
+            .map_err(|error| state_error(&error))?;
         if log.defects().is_abandoned {
             Self::reset_replica(&log, &mut *machine).await.map_err(|error| state_error(&error))?;
             prior_flushed = None;
@@ -233,7 +248,8 @@ impl Groups {
             *progress.flushed.lock() = flushed;
         }
         let network = Arc::clone(&shared.network);
-        let peer_factory = PeerFactory { group: id, network, rows: rows.clone(), log: log.clone(), progress: Arc::clone(&progress) };
+        let peer_factory =
+            PeerFactory { group: id, network, rows: rows.clone(), log: log.clone(), progress: Arc::clone(&progress) };
         let config = Arc::clone(&shared.config);
         let restarted_at = log.may_have_promised_vote(to_raw_node_id(shared.node)).then(Instant::now);
         let raft = Box::pin(Raft::build(to_raw_node_id(shared.node), config, peer_factory, log.clone(), adapter)).await;
@@ -241,8 +257,11 @@ impl Groups {
         progress.running.store(true, Ordering::Relaxed);
         raft.run();
         let node = shared.node;
-        let sole_member =
-            raft.with_raft_state(move |state_error| is_sole_member(state_error.membership_state.effective().membership(), node)).await;
+        let sole_member = raft
+            .with_raft_state(move |state_error| {
+                is_sole_member(state_error.membership_state.effective().membership(), node)
+            })
+            .await;
         let inner = Inner {
             id,
             node,
@@ -267,7 +286,10 @@ impl Groups {
     }
 
     /// Opens many groups, up to 64 in parallel, and returns them in the order of the list. Stops at the first failure.
-    pub async fn open_all(&self, list: impl IntoIterator<Item = (GroupId, Box<dyn StateMachine>)>) -> Result<Vec<Group>, OpenError> {
+    pub async fn open_all(
+        &self,
+        list: impl IntoIterator<Item = (GroupId, Box<dyn StateMachine>)>,
+    ) -> Result<Vec<Group>, OpenError> {
         let opens = list.into_iter().map(|(id, machine)| self.open(id, machine));
         futures_util::stream::iter(opens).buffered(OPEN_CONCURRENCY).try_collect().await
     }
@@ -319,7 +341,8 @@ impl Groups {
     /// Receives the snapshot of a group from another node.
     ///
     /// # Errors
-    /// [`NetworkError::Refused`]: the group is not open here, or the snapshot is invalid. [`NetworkError::Lost`]: the snapshot ended early.
+    /// [`NetworkError::Refused`]: the group is not open here, or the snapshot is invalid. [`NetworkError::Lost`]: the
+    /// snapshot ended early.
     ///
     /// # Cancel safety
     /// After a cancelled call, the group is either unchanged, or has the complete snapshot.
@@ -328,27 +351,35 @@ impl Groups {
         snapshot::serve(&group, frames).await
     }
 
-    /// Calls `flush` to flush the data database, and then purges the log entries that are no longer needed. Call it regularly, and when much
-    /// data is unflushed. Calls must not overlap.
+    /// Calls `flush` to flush the data database, and then purges the log entries that are no longer needed. Call it
+    /// regularly, and when much data is unflushed. Calls must not overlap.
     ///
     /// # Errors
     /// The error of `flush`. Nothing is purged then.
     ///
     /// # Cancel safety
     /// Safe: a later call purges the rest.
-    pub async fn flush_and_purge<E, F: Future<Output = Result<(), E>>>(&self, flush: impl FnOnce() -> F) -> Result<(), E> {
+    pub async fn flush_and_purge<E, F: Future<Output = Result<(), E>>>(
+        &self,
+        flush: impl FnOnce() -> F,
+    ) -> Result<(), E> {
         self.flush_and_purge_with_step(self.shared.options.purge_step_entries, flush).await
     }
 
-    /// Like [`Groups::flush_and_purge`], but also purges smaller parts. Call it at the end of the process, so that the next start has less to replay.
+    /// Like [`Groups::flush_and_purge`], but also purges smaller parts. Call it at the end of the process, so that the
+    /// next start has less to replay.
     ///
     /// # Errors
     /// See [`Groups::flush_and_purge`].
     ///
     /// # Cancel safety
     /// See [`Groups::flush_and_purge`].
-    pub async fn final_flush_and_purge<E, F: Future<Output = Result<(), E>>>(&self, flush: impl FnOnce() -> F) -> Result<(), E> {
-        self.flush_and_purge_with_step(self.shared.options.purge_step_entries.min(FINAL_PURGE_STEP_ENTRIES), flush).await
+    pub async fn final_flush_and_purge<E, F: Future<Output = Result<(), E>>>(
+        &self,
+        flush: impl FnOnce() -> F,
+    ) -> Result<(), E> {
+        self.flush_and_purge_with_step(self.shared.options.purge_step_entries.min(FINAL_PURGE_STEP_ENTRIES), flush)
+            .await
     }
 
     async fn flush_and_purge_with_step<E, F: Future<Output = Result<(), E>>>(
@@ -356,7 +387,8 @@ impl Groups {
         step_entries: u64,
         flush: impl FnOnce() -> F,
     ) -> Result<(), E> {
-        let positions: Vec<(Group, Position)> = self.list().into_iter().map(|group| (group.clone(), group.applied_position())).collect();
+        let positions: Vec<(Group, Position)> =
+            self.list().into_iter().map(|group| (group.clone(), group.applied_position())).collect();
         flush().await?;
         for (group, position) in &positions {
             group.mark_flushed(position.clone());
@@ -371,7 +403,9 @@ impl Groups {
             match group.purge(upto, step_entries).await {
                 Ok(()) => {}
                 // A stopped group is reported by `Group::has_failed`. If a group is slow, the next call purges it.
-                Err(GroupError::Fatal | GroupError::Timeout) => tracing::debug!(group = group.id().0, "log not purged this time"),
+                Err(GroupError::Fatal | GroupError::Timeout) => {
+                    tracing::debug!(group = group.id().0, "log not purged this time")
+                }
                 Err(error) => tracing::warn!(group = group.id().0, err = %error, "log not purged"),
             }
         });
@@ -384,14 +418,15 @@ impl Groups {
         self.list().iter().any(Group::has_diverged)
     }
 
-    /// Marks all groups whose entries differ from those of the other nodes. The next start removes their state, and gets snapshots. `now_ms`: ms
-    /// since 1970.
+    /// Marks all groups whose entries differ from those of the other nodes. The next start removes their state, and
+    /// gets snapshots. `now_ms`: ms since 1970.
     ///
     /// # Errors
     /// [`GroupError::Fatal`]: the log cannot be written. The next process will find the difference again.
     pub async fn abandon_diverged(&self, now_ms: i64) -> Result<(), GroupError> {
         for group in self.list().into_iter().filter(Group::has_diverged) {
-            let defects = ReplicaDefects { required_log_id: Some(unknown_log_id()), is_abandoned: true, diverged_at_ms: now_ms };
+            let defects =
+                ReplicaDefects { required_log_id: Some(unknown_log_id()), is_abandoned: true, diverged_at_ms: now_ms };
             group.inner.log.set_defects(defects).await.map_err(|_| GroupError::Fatal)?;
         }
         Ok(())
@@ -405,7 +440,8 @@ impl Groups {
         self.shared.states.lock().insert(id, GroupState::Closed(flushed));
     }
 
-    /// Stops all groups. Proposals in flight are answered, perhaps with an unknown outcome. The caller should flush first.
+    /// Stops all groups. Proposals in flight are answered, perhaps with an unknown outcome. The caller should flush
+    /// first.
     pub async fn shutdown(&self) {
         let closes = self.list().into_iter().map(|group| self.close(group.id()));
         futures_util::stream::iter(closes).buffer_unordered(OPEN_CONCURRENCY).collect::<()>().await;

@@ -1,27 +1,30 @@
 //! Runs raft groups. This is the only crate that uses openraft.
 //!
-//! Each group has one openraft instance (`docs/cluster.md` §1, `docs/storage.md` §2, §3). No openraft type is visible outside of this crate: commands
-//! and responses are bytes, and members are node ids. All groups of a node share one log database and one writer thread. Each group has a
-//! [`StateMachine`], whose rows are in the data database.
+//! Each group has one openraft instance (`docs/cluster.md` §1, `docs/storage.md` §2, §3). No openraft type is visible
+//! outside of this crate: commands and responses are bytes, and members are node ids. All groups of a node share one
+//! log database and one writer thread. Each group has a [`StateMachine`], whose rows are in the data database.
 //!
-//! [`Groups`] opens groups and answers requests of other nodes. [`Group`] proposes commands, confirms reads, and reports its state. The state machine
-//! applies commands in the order of the log.
+//! [`Groups`] opens groups and answers requests of other nodes. [`Group`] proposes commands, confirms reads, and
+//! reports its state. The state machine applies commands in the order of the log.
 //!
-//! Each group stays on one thread ([`Group::runtime`]), whatever thread its callers use. If [`RaftOptions::threads`] is 1, this is the runtime that
-//! opens the group. Otherwise the groups are distributed over that number of threads.
+//! Each group stays on one thread ([`Group::runtime`]), whatever thread its callers use. If [`RaftOptions::threads`] is
+//! 1, this is the runtime that opens the group. Otherwise the groups are distributed over that number of threads.
 //!
-//! Entries are applied on the thread of the group, inside openraft's state machine task. A batch takes only microseconds, because it is written to
-//! memory without a write-ahead log. Waking another thread and returning would take about 25 µs. The disadvantage is that a write stall of RocksDB
-//! also delays the raft timers of this node. But the write buffers are so large (four for each column family) that only a broken disk causes a stall.
-//! Then this node should lose the leadership of its groups anyway.
+//! Entries are applied on the thread of the group, inside openraft's state machine task. A batch takes only
+//! microseconds, because it is written to memory without a write-ahead log. Waking another thread and returning would
+//! take about 25 µs. The disadvantage is that a write stall of RocksDB also delays the raft timers of this node. But
+//! the write buffers are so large (four for each column family) that only a broken disk causes a stall. Then this node
+//! should lose the leadership of its groups anyway.
 //!
 //! Invariants:
 //! - an acknowledged proposal is in the synced log of a quorum, and applied on the leader;
 //! - the state machine writes the rows and the applied record of a group in one batch;
-//! - the log is purged only up to entries that the data database has flushed, and that every reachable node has (`purge`);
+//! - the log is purged only up to entries that the data database has flushed, and that every reachable node has
+//!   (`purge`);
 //! - a group with one voter has no timer ticks, no heartbeats and no election timeout.
 //!
-//! Not part of this crate: the transport (the caller passes a [`Network`]), hibernation of idle groups, and retries of proposals.
+//! Not part of this crate: the transport (the caller passes a [`Network`]), hibernation of idle groups, and retries of
+//! proposals.
 
 mod adapter;
 mod append;

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-/// Size of the entries that a group keeps in memory for its followers, although they are durable and applied. Unit: bytes.
+/// Size of the entries that a group keeps in memory for its followers, although they are durable and applied. Unit:
+/// bytes.
 pub(crate) const TAIL_RETAIN_BYTES: usize = 64 << 10;
 /// Number of entries that a group keeps in memory for its followers, although they are durable and applied.
 pub(crate) const TAIL_RETAIN_ENTRIES: usize = 128;
-/// Maximum size of the entries in memory. Above it, durable entries are dropped even if they are not applied yet. Unit: bytes.
+/// Maximum size of the entries in memory. Above it, durable entries are dropped even if they are not applied yet. Unit:
+/// bytes.
 pub(crate) const TAIL_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of one read of the log. Unit: bytes.
 pub(crate) const READ_CHUNK_BYTES: usize = 2 << 20;
@@ -14,11 +16,13 @@ pub(crate) const READ_CHUNK_BYTES: usize = 2 << 20;
 pub(crate) const APPLY_ENTRIES_MAX: usize = 1024;
 /// Maximum size of the commands that the state machine applies in one batch. Unit: bytes.
 pub(crate) const APPLY_BYTES_MAX: usize = 2 << 20;
-/// Extra capacity of openraft's message channel, for votes, appends and management calls. It is added to the capacity for proposals.
+/// Extra capacity of openraft's message channel, for votes, appends and management calls. It is added to the capacity
+/// for proposals.
 pub(crate) const CORE_CHANNEL_SPARE: usize = 4096;
 /// Number of groups that are opened in parallel at the start. Source: `docs/cluster.md` §4.
 pub(crate) const OPEN_CONCURRENCY: usize = 64;
-/// Minimum number of entries to purge when the process stops. Replaying fewer entries costs less than writing a range tombstone at each stop.
+/// Minimum number of entries to purge when the process stops. Replaying fewer entries costs less than writing a range
+/// tombstone at each stop.
 pub(crate) const FINAL_PURGE_STEP_ENTRIES: u64 = 64;
 /// Time limit for each step of a purge. After it, the next round retries.
 pub(crate) const PURGE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,7 +1,8 @@
 //! Log of one group. Connects openraft's storage traits to the shared log database and its writer.
 //!
-//! Entries can be read as soon as `append` returns, long before they are on disk. Entries stay in memory at least until they are on disk, and usually
-//! until they are applied. All writes of a group use one queue, so they reach the disk in the order of the calls.
+//! Entries can be read as soon as `append` returns, long before they are on disk. Entries stay in memory at least until
+//! they are on disk, and usually until they are applied. All writes of a group use one queue, so they reach the disk in
+//! the order of the calls.
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -76,7 +77,8 @@ impl State {
         self.tail.push_back((entry, bytes));
     }
 
-    /// Drops old entries from memory once they are on disk. Entries that are not applied yet are dropped only above [`TAIL_BYTES_MAX`].
+    /// Drops old entries from memory once they are on disk. Entries that are not applied yet are dropped only above
+    /// [`TAIL_BYTES_MAX`].
     fn evict(&mut self) {
         while let Some((oldest, bytes)) = self.tail.front() {
             let index = oldest.log_id.index;
@@ -124,8 +126,10 @@ impl GroupLog {
                 return Err(io::Error::other(format!("log starts at {} instead of {start}", bounds.first)));
             }
             Some(bounds) => {
-                let newest = backend.entries(group, bounds.last, bounds.last + 1, usize::MAX).map_err(io::Error::other)?;
-                let (index, value) = newest.into_iter().next().ok_or_else(|| io::Error::other("last entry is missing"))?;
+                let newest =
+                    backend.entries(group, bounds.last, bounds.last + 1, usize::MAX).map_err(io::Error::other)?;
+                let (index, value) =
+                    newest.into_iter().next().ok_or_else(|| io::Error::other("last entry is missing"))?;
                 Some(codec::entry_decode(index, value).ok_or_else(|| malformed_error("entry", index))?.log_id)
             }
         };
@@ -133,7 +137,16 @@ impl GroupLog {
         if last > purged {
             sizes.add(start, backend.bytes_since(group, start));
         }
-        let state = State { vote, committed, purged, last, durable_end: next_index(last.as_ref()), sizes, defects, ..State::default() };
+        let state = State {
+            vote,
+            committed,
+            purged,
+            last,
+            durable_end: next_index(last.as_ref()),
+            sizes,
+            defects,
+            ..State::default()
+        };
         state.check_invariants();
         Ok(Self { shared: Arc::new(Shared { group, backend, writer, state: Mutex::new(state) }) })
     }
@@ -154,7 +167,8 @@ impl GroupLog {
         self.shared.state.lock().last
     }
 
-    /// Whether this node may have promised to follow another leader. If it was the last leader itself, it has made no such promise.
+    /// Whether this node may have promised to follow another leader. If it was the last leader itself, it has made no
+    /// such promise.
     pub(crate) fn may_have_promised_vote(&self, node: u64) -> bool {
         self.vote().map_or(!self.is_pristine(), |vote| !vote.committed || vote.leader_id.voted_for != node)
     }
@@ -164,7 +178,8 @@ impl GroupLog {
         next_index(self.shared.state.lock().last.as_ref()) > id.index
     }
 
-    /// Restores the vote after the log was lost. Its term must be at least that of `applied`, otherwise new entries would count as older.
+    /// Restores the vote after the log was lost. Its term must be at least that of `applied`, otherwise new entries
+    /// would count as older.
     pub(crate) fn restore_vote(&self, applied: &LogId, node: u64) {
         let mut state = self.shared.state.lock();
         let term = applied.leader_id.term;
@@ -246,7 +261,10 @@ impl GroupLog {
 }
 
 /// First entries up to a total size, but at least one.
-fn take_within_budget<'a>(entries: impl Iterator<Item = &'a (RawEntry, usize)>, bytes_max: usize) -> Vec<(RawEntry, usize)> {
+fn take_within_budget<'a>(
+    entries: impl Iterator<Item = &'a (RawEntry, usize)>,
+    bytes_max: usize,
+) -> Vec<(RawEntry, usize)> {
     let mut bytes = 0;
     let mut is_first = true;
     let fits = |item: &&(RawEntry, usize)| {
@@ -260,7 +278,11 @@ fn malformed_error(what: &str, index: u64) -> io::Error {
     io::Error::other(format!("stored {what} {index} has an unknown shape"))
 }
 
-fn decode_meta<T>(value: Option<bytes::Bytes>, decode: fn(bytes::Bytes) -> Option<T>, what: &str) -> io::Result<Option<T>> {
+fn decode_meta<T>(
+    value: Option<bytes::Bytes>,
+    decode: fn(bytes::Bytes) -> Option<T>,
+    what: &str,
+) -> io::Result<Option<T>> {
     value.map(|value| decode(value).ok_or_else(|| malformed_error(what, 0))).transpose()
 }
 
@@ -334,7 +356,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         self.write_synced(write).await
     }
 
-    /// Keeps the value in memory, and writes it with the next entries. If it is lost, the next start replays more entries, but loses no data.
+    /// Keeps the value in memory, and writes it with the next entries. If it is lost, the next start replays more
+    /// entries, but loses no data.
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let mut state = self.shared.state.lock();
         if state.committed != committed {
@@ -361,7 +384,10 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
                 // The first entry of an empty log may have any index. Only openraft knows which index is right there.
                 let expected = state.last.map_or(entry.log_id.index, |last| last.index + 1);
                 if entry.log_id.index != expected {
-                    return Err(io::Error::other(format!("append of {} leaves a hole after {expected}", entry.log_id.index)));
+                    return Err(io::Error::other(format!(
+                        "append of {} leaves a hole after {expected}",
+                        entry.log_id.index
+                    )));
                 }
                 let bytes = value.len();
                 write.entries.push((entry.log_id.index, value));
@@ -406,8 +432,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
             state.generation += 1;
             state.check_invariants();
         }
-        // Wait for the sync, because a snapshot from another node may replace these entries. If they came back after a crash, they would contradict
-        // the snapshot.
+        // Wait for the sync, because a snapshot from another node may replace these entries. If they came back after a
+        // crash, they would contradict the snapshot.
         self.write_synced(write).await
     }
 
@@ -415,7 +441,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         let mut write = LogWrite::new(self.shared.group, Durability::Lazy);
         {
             let mut state = self.shared.state.lock();
-            // INVARIANT: only entries that the data database has flushed are purged. Otherwise a crash would lose acknowledged commands.
+            // INVARIANT: only entries that the data database has flushed are purged. Otherwise a crash would lose
+            // acknowledged commands.
             if state.flushed < Some(log_id.index) {
                 let detail = format!("purge up to {} with {:?} flushed", log_id.index, state.flushed);
                 return Err(io::Error::other(detail));

@@ -1,7 +1,7 @@
 //! Interface of the transport between nodes.
 //!
-//! Frames are opaque to the transport. It must keep their order, and pass incoming ones to [`crate::Groups::serve`], [`crate::Groups::serve_append`]
-//! and [`crate::Groups::serve_snapshot`].
+//! Frames are opaque to the transport. It must keep their order, and pass incoming ones to [`crate::Groups::serve`],
+//! [`crate::Groups::serve_append`] and [`crate::Groups::serve_snapshot`].
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -14,7 +14,8 @@ use wk_types::NodeId;
 
 use crate::purge::PeerProgress;
 
-/// Kinds of unary calls between nodes. The numbers are sent over the network, so they must never be reused. An earlier release used 3 for snapshots.
+/// Kinds of unary calls between nodes. The numbers are sent over the network, so they must never be reused. An earlier
+/// release used 3 for snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum RpcKind {
@@ -52,8 +53,8 @@ pub enum NetworkError {
     Refused,
 }
 
-/// Sends frames to other nodes. The returned futures run on the threads of the groups, whose runtimes do not support sockets. So the transport must
-/// keep its sockets on a thread of its own.
+/// Sends frames to other nodes. The returned futures run on the threads of the groups, whose runtimes do not support
+/// sockets. So the transport must keep its sockets on a thread of its own.
 pub trait Network: Send + Sync + 'static {
     /// Makes one call, and returns the frame of the response.
     fn call(
@@ -65,16 +66,22 @@ pub trait Network: Send + Sync + 'static {
         timeout: Duration,
     ) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
 
-    /// Sends a stream of append frames. Responses must come in the order of the frames. Dropping the replies ends the stream. `idle_timeout`: time limit for
-    /// each response.
+    /// Sends a stream of append frames. Responses must come in the order of the frames. Dropping the replies ends the
+    /// stream. `idle_timeout`: time limit for each response.
     fn append(&self, target: NodeId, group: GroupId, frames: Frames, idle_timeout: Duration) -> Replies;
 
-    /// Sends the snapshot of a group, and returns the frame of the response. The transport may limit the speed. If too many snapshots are in progress,
-    /// the call should soon fail with [`NetworkError::Unreachable`]. Raft then retries with a newer snapshot.
-    fn send_snapshot(&self, target: NodeId, group: GroupId, frames: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
+    /// Sends the snapshot of a group, and returns the frame of the response. The transport may limit the speed. If too
+    /// many snapshots are in progress, the call should soon fail with [`NetworkError::Unreachable`]. Raft then retries
+    /// with a newer snapshot.
+    fn send_snapshot(
+        &self,
+        target: NodeId,
+        group: GroupId,
+        frames: Frames,
+    ) -> BoxFuture<'static, Result<Bytes, NetworkError>>;
 
-    /// Log positions that the other nodes have reported for a group. Followers need them to decide how far to purge their logs. A leader
-    /// also has newer positions from replication.
+    /// Log positions that the other nodes have reported for a group. Followers need them to decide how far to purge
+    /// their logs. A leader also has newer positions from replication.
     fn peer_progress(&self, _group: GroupId) -> Vec<PeerProgress> {
         Vec::new()
     }
@@ -85,7 +92,14 @@ pub trait Network: Send + Sync + 'static {
 pub struct NoNetwork;
 
 impl Network for NoNetwork {
-    fn call(&self, _: NodeId, _: GroupId, _: RpcKind, _: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
+    fn call(
+        &self,
+        _: NodeId,
+        _: GroupId,
+        _: RpcKind,
+        _: Bytes,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
         Box::pin(std::future::ready(Err(NetworkError::Unreachable)))
     }
 

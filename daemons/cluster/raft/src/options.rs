@@ -11,16 +11,18 @@ pub struct RaftOptions {
     pub election_timeout_min: Duration,
     /// Longest election timeout, which is also the length of the leader's lease.
     pub election_timeout_max: Duration,
-    /// Whether candidates first ask if they would be elected, and only then raise the term. So a node that was cut off does not disturb the others.
+    /// Whether candidates first ask if they would be elected, and only then raise the term. So a node that was cut off
+    /// does not disturb the others.
     pub pre_vote: bool,
     /// Maximum number of entries in one append request.
     pub append_entries_max: u64,
-    /// Maximum size of the log entries that are kept only for absent nodes, over all groups. A node that needs older entries gets a snapshot. Unit:
-    /// bytes.
+    /// Maximum size of the log entries that are kept only for absent nodes, over all groups. A node that needs older
+    /// entries gets a snapshot. Unit: bytes.
     pub log_budget_bytes: u64,
     /// Maximum number of commands in flight in one group. Further ones get [`crate::ProposeError::Overloaded`].
     pub proposals_in_flight_max: usize,
-    /// Maximum size of the commands in flight in one group. Further ones get [`crate::ProposeError::Overloaded`]. Unit: bytes.
+    /// Maximum size of the commands in flight in one group. Further ones get [`crate::ProposeError::Overloaded`]. Unit:
+    /// bytes.
     pub proposal_bytes_in_flight_max: usize,
     /// Maximum size of one command. Unit: bytes.
     pub command_bytes_max: usize,
@@ -28,9 +30,11 @@ pub struct RaftOptions {
     pub purge_step_entries: u64,
     /// Number of threads for groups. 1: groups run on the thread that opens them.
     pub threads: usize,
-    /// Whether to start although the log ends before the entries that the database has applied. Set when the operator has accepted the loss.
+    /// Whether to start although the log ends before the entries that the database has applied. Set when the operator
+    /// has accepted the loss.
     pub accept_log_loss: bool,
-    /// Whether a node of a larger cluster has lost a part of its log. It then votes for nobody until a leader has reported what is missing.
+    /// Whether a node of a larger cluster has lost a part of its log. It then votes for nobody until a leader has
+    /// reported what is missing.
     pub log_lost: bool,
 }
 

@@ -13,8 +13,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use wk_store::{GroupId, GroupRows};
 use wk_types::NodeId;
@@ -80,7 +80,8 @@ impl PeerClient {
     }
 }
 
-/// Converts errors for openraft. It retries a lost call at once, and calls an unreachable or refusing node again after a delay.
+/// Converts errors for openraft. It retries a lost call at once, and calls an unreachable or refusing node again after
+/// a delay.
 fn rpc_error(error: NetworkError) -> RPCError<TypeConfig> {
     match error {
         NetworkError::Lost => RPCError::Network(openraft::errors::NetworkError::new(&error)),
@@ -95,7 +96,11 @@ impl NetBackoff<TypeConfig> for PeerClient {
 }
 
 impl NetVote<TypeConfig> for PeerClient {
-    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.request_vote(RpcKind::Vote, &rpc, &option).await
     }
 
@@ -122,8 +127,8 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
             let PeerFactory { group, network, .. } = self.factory.clone();
             let mut frames = Box::pin(input.map(|request| append_request_encode(&request)).peekable());
             let replies = once(async move {
-                // Wait for the first frame before connecting. openraft implements its backoff by delaying this frame. Without the wait, an
-                // unreachable node would be called in a tight loop.
+                // Wait for the first frame before connecting. openraft implements its backoff by delaying this frame.
+                // Without the wait, an unreachable node would be called in a tight loop.
                 frames.as_mut().peek().await;
                 network.append(target, group, frames, option.soft_ttl())
             });
@@ -151,14 +156,17 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         let PeerFactory { group, network, rows, progress, .. } = &self.factory;
         // The snapshot will contain at least the entries up to this index. Keep the later log entries for the node.
         progress.sent_snapshot_indexes.lock().insert(target, snapshot.meta.last_log_id.map_or(0, |id| id.index));
-        let transfer =
-            tokio::time::timeout(option.soft_ttl(), network.send_snapshot(target, *group, snapshot::frames(&vote, rows.clone())));
+        let transfer = tokio::time::timeout(
+            option.soft_ttl(),
+            network.send_snapshot(target, *group, snapshot::frames(&vote, rows.clone())),
+        );
         tokio::select! {
             // Cancel-safe: the other node installs a snapshot completely or not at all.
             closed = cancel => Err(StreamingError::Closed(closed)),
             reply = transfer => {
                 let reply = reply.unwrap_or(Err(NetworkError::Lost)).map_err(rpc_error)?;
-                Ok(SnapshotResponse::new(snapshot::decode_response(reply).ok_or(NetworkError::Refused).map_err(rpc_error)?))
+                Ok(SnapshotResponse::new(snapshot::decode_response(reply).ok_or(NetworkError::Refused)
+                    .map_err(rpc_error)?))
             }
         }
     }
@@ -309,7 +317,8 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
             let term = request.vote.leader_id.term;
             let reply = raft.vote(request).await.map_err(|_| NetworkError::Refused)?;
             if reply.vote_granted {
-                // The new leader was elected after this process started, so it relies only on what this process confirms.
+                // The new leader was elected after this process started, so it relies only on what this process
+                // confirms.
                 group.inner.progress.verified_term.store(term, Ordering::Relaxed);
             }
             Ok(vote_reply_encode(&reply))
@@ -329,13 +338,18 @@ pub(crate) async fn serve(group: &Group, kind: RpcKind, frame: Bytes) -> Result<
     }
 }
 
-/// Decodes a request for a vote, and checks whether this node may vote now. Normally it has promised its leader not to vote for others. The
-/// promise does not apply if that leader transfers its leadership, or is itself the candidate after a restart.
+/// Decodes a request for a vote, and checks whether this node may vote now. Normally it has promised its leader not to
+/// vote for others. The promise does not apply if that leader transfers its leadership, or is itself the candidate
+/// after a restart.
 fn admit_vote_request(reader: Reader, group: &Group) -> Result<VoteRequest<TypeConfig>, NetworkError> {
     let mut request = vote_request_decode(reader).ok_or(NetworkError::Refused)?;
     request.leadership_transfer |= group.is_current_leader(request.vote.leader_id.voted_for);
     let is_unbound = request.leadership_transfer || group.can_vote();
-    if is_unbound && group.can_vote_for(request.last_log_id.as_ref()) { Ok(request) } else { Err(NetworkError::Refused) }
+    if is_unbound && group.can_vote_for(request.last_log_id.as_ref()) {
+        Ok(request)
+    } else {
+        Err(NetworkError::Refused)
+    }
 }
 
 fn transfer_request_decode(mut reader: Reader) -> Option<TransferLeaderRequest<TypeConfig>> {

@@ -12,6 +12,6 @@ pub struct AppliedProposal {
     pub response: Bytes,
 }
 
-/// Called once with the outcome of a proposal. It runs on the thread of the group, inside a raft task, so it must not block. It may run before the
-/// proposing call returns.
+/// Called once with the outcome of a proposal. It runs on the thread of the group, inside a raft task, so it must not
+/// block. It may run before the proposing call returns.
 pub type ProposeCallback = Box<dyn FnOnce(Result<AppliedProposal, ProposeError>) + Send>;

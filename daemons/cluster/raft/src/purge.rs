@@ -1,8 +1,8 @@
 //! Decides how far logs are purged. Pure functions.
 //!
-//! Entries that a reachable node lacks are kept on all nodes, because any of them may become the leader that has to send them. Entries that only
-//! absent nodes lack are kept up to a total size. Above it, the largest logs are purged first, and the absent nodes will get snapshots of those
-//! groups.
+//! Entries that a reachable node lacks are kept on all nodes, because any of them may become the leader that has to
+//! send them. Entries that only absent nodes lack are kept up to a total size. Above it, the largest logs are purged
+//! first, and the absent nodes will get snapshots of those groups.
 
 use wk_store::GroupId;
 use wk_types::NodeId;
@@ -30,9 +30,15 @@ pub(crate) struct PurgeBounds {
 }
 
 impl PurgeBounds {
-    /// Calculates the limits of a log. `purged`: index up to which it is already purged; `flushed`: index up to which this node itself no longer
-    /// needs it; `bytes_since`: returns the size of the entries from an index on.
-    pub(crate) fn compute(group: GroupId, purged: u64, flushed: u64, peers: &[PeerProgress], bytes_since: impl Fn(u64) -> u64) -> Self {
+    /// Calculates the limits of a log. `purged`: index up to which it is already purged; `flushed`: index up to which
+    /// this node itself no longer needs it; `bytes_since`: returns the size of the entries from an index on.
+    pub(crate) fn compute(
+        group: GroupId,
+        purged: u64,
+        flushed: u64,
+        peers: &[PeerProgress],
+        bytes_since: impl Fn(u64) -> u64,
+    ) -> Self {
         // A node that lacks purged entries needs a snapshot in any case.
         let can_catch_up = |peer: &&PeerProgress| peer.matched_index >= purged && peer.matched_index > 0;
         let min_matched = |reachable_only: bool| {
@@ -44,11 +50,17 @@ impl PurgeBounds {
                 .fold(flushed, u64::min)
         };
         let (max_index, safe_index) = (min_matched(true), min_matched(false));
-        Self { group, max_index, safe_index, retained_bytes: if safe_index < max_index { bytes_since(safe_index + 1) } else { 0 } }
+        Self {
+            group,
+            max_index,
+            safe_index,
+            retained_bytes: if safe_index < max_index { bytes_since(safe_index + 1) } else { 0 },
+        }
     }
 }
 
-/// Returns the index up to which to purge each log. `budget_bytes`: maximum size of the entries that are kept for absent nodes. Unit: bytes.
+/// Returns the index up to which to purge each log. `budget_bytes`: maximum size of the entries that are kept for
+/// absent nodes. Unit: bytes.
 pub(crate) fn plan_within_budget(mut all_bounds: Vec<PurgeBounds>, budget_bytes: u64) -> Vec<(GroupId, u64)> {
     let mut used_bytes: u64 = all_bounds.iter().map(|bounds| bounds.retained_bytes).sum();
     all_bounds.sort_by_key(|bounds| std::cmp::Reverse(bounds.retained_bytes));
@@ -83,7 +95,12 @@ mod tests {
 
     #[test]
     fn largest_logs_are_purged_first_when_over_budget() {
-        let bounds = |group, retained_bytes| PurgeBounds { group: GroupId(group), max_index: 50, safe_index: 10, retained_bytes };
+        let bounds = |group, retained_bytes| PurgeBounds {
+            group: GroupId(group),
+            max_index: 50,
+            safe_index: 10,
+            retained_bytes,
+        };
         let all = vec![bounds(1, 100), bounds(2, 300), bounds(3, 0), bounds(4, 200)];
         let purge_indexes = |budget_bytes| {
             let mut plan = plan_within_budget(all.clone(), budget_bytes);

@@ -1,8 +1,8 @@
 //! Sends and receives snapshots of whole groups, for nodes that lack purged log entries.
 //!
-//! A snapshot is a stream of frames: first the vote of the leader, then the rows, and at the end the applied record of the group. Rows are read when
-//! the transport asks for the next frame, and staged on disk as they arrive. So both sides keep only a few frames in memory. All rows and the applied
-//! record show the moment at which reading began.
+//! A snapshot is a stream of frames: first the vote of the leader, then the rows, and at the end the applied record of
+//! the group. Rows are read when the transport asks for the next frame, and staged on disk as they arrive. So both
+//! sides keep only a few frames in memory. All rows and the applied record show the moment at which reading began.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
@@ -18,7 +18,8 @@ use crate::limits::SNAPSHOT_FRAMES_BUFFERED;
 use crate::network::{Frames, NetworkError};
 use crate::types::Vote;
 
-/// First byte of the last frame, which has the applied record. Other frames begin with the number of a column family, which is always smaller.
+/// First byte of the last frame, which has the applied record. Other frames begin with the number of a column family,
+/// which is always smaller.
 const END_FRAME_TAG: u8 = 0xff;
 
 /// Frames of a snapshot. Reading begins when the first frame is requested.
@@ -54,7 +55,8 @@ pub(crate) fn source_text(error: &StoreError) -> String {
     std::error::Error::source(error).map(ToString::to_string).unwrap_or_default()
 }
 
-/// Receives a snapshot from another node, and installs it. The group continues unchanged until the snapshot is complete.
+/// Receives a snapshot from another node, and installs it. The group continues unchanged until the snapshot is
+/// complete.
 pub(crate) async fn serve(group: &Group, mut frames: Frames) -> Result<Bytes, NetworkError> {
     let mut header = Reader::new(frames.next().await.ok_or(NetworkError::Lost)?);
     let vote = header.check_version().and_then(|()| header.vote()).ok_or(NetworkError::Refused)?;

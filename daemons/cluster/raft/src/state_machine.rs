@@ -6,7 +6,8 @@ use wk_store::GroupRows;
 /// Committed command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Log index. It increases from command to command, but with gaps, because elections and membership changes also write entries.
+    /// Log index. It increases from command to command, but with gaps, because elections and membership changes also
+    /// write entries.
     pub index: u64,
     /// Term of the leader that proposed the command.
     pub term: u64,
@@ -16,8 +17,8 @@ pub struct Entry {
 /// Data that the state machine must store in the same batch as its rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApplyContext {
-    /// The applied record, as opaque bytes: the last applied log id and the membership. Its key must be `wk_store::keys::sys(SysKind::Applied,
-    /// group)`.
+    /// The applied record, as opaque bytes: the last applied log id and the membership. Its key must be
+    /// `wk_store::keys::sys(SysKind::Applied, group)`.
     pub applied_record: Bytes,
     /// Last log index in the record.
     pub index: u64,
@@ -25,8 +26,8 @@ pub struct ApplyContext {
     pub is_replay: bool,
 }
 
-/// The state machine cannot continue. The group stops, and the process must end, because a node that works only in part does more harm than one that
-/// is down.
+/// The state machine cannot continue. The group stops, and the process must end, because a node that works only in part
+/// does more harm than one that is down.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct MachineError {
@@ -44,20 +45,21 @@ impl MachineError {
     }
 }
 
-/// Deterministic state machine of a group. One task on the thread of the group makes all calls. They must not block for longer than a write to memory
-/// takes.
+/// Deterministic state machine of a group. One task on the thread of the group makes all calls. They must not block for
+/// longer than a write to memory takes.
 pub trait StateMachine: Send + 'static {
-    /// Returns the record that was stored last, by [`StateMachine::apply`] or with a snapshot. `None`: the group is new.
+    /// Returns the record that was stored last, by [`StateMachine::apply`] or with a snapshot. `None`: the group is
+    /// new.
     ///
     /// # Errors
     /// The record cannot be read.
     fn applied_record(&mut self) -> Result<Option<Bytes>, MachineError>;
 
-    /// Applies committed commands in order, and returns one response for each. Rows and `context.record` must be written in one batch. If `entries`
-    /// is empty, only the record is stored.
+    /// Applies committed commands in order, and returns one response for each. Rows and `context.record` must be
+    /// written in one batch. If `entries` is empty, only the record is stored.
     ///
-    /// An invalid command must get a refusal as its response, not an error. The result must not depend on a clock, on random numbers, or on the order
-    /// of a hash map.
+    /// An invalid command must get a refusal as its response, not an error. The result must not depend on a clock, on
+    /// random numbers, or on the order of a hash map.
     ///
     /// # Errors
     /// The batch could not be written.

@@ -83,8 +83,8 @@ pub(crate) struct InFlight {
 impl InFlight {
     /// Reserves capacity for one command, until the returned permit is dropped. `None`: a limit is reached.
     pub(crate) fn try_acquire(self: &Arc<Self>, bytes: usize, count_max: usize, bytes_max: usize) -> Option<Permit> {
-        // Count before the check, because other threads may enter at the same moment. If the permit is refused, dropping it here corrects the
-        // counters.
+        // Count before the check, because other threads may enter at the same moment. If the permit is refused,
+        // dropping it here corrects the counters.
         let count = self.count.fetch_add(1, Ordering::Relaxed);
         let held_bytes = self.bytes.fetch_add(bytes, Ordering::Relaxed);
         let permit = Permit { owner: Arc::clone(self), bytes };
@@ -109,8 +109,8 @@ impl Drop for Permit {
     }
 }
 
-/// Passes the outcome of a proposal to its callback. If it is dropped without an outcome, because the group has stopped, it reports an unknown
-/// outcome.
+/// Passes the outcome of a proposal to its callback. If it is dropped without an outcome, because the group has
+/// stopped, it reports an unknown outcome.
 pub(crate) struct ProposalResponder<T> {
     callback: Option<ProposeCallback>,
     convert: fn(T) -> Result<AppliedProposal, ProposeError>,
@@ -124,7 +124,8 @@ impl ProposalResponder<ClientWriteResult<TypeConfig>> {
 }
 
 impl<T> ProposalResponder<T> {
-    /// Reports the outcome once. The permit is dropped first, because the caller may propose again immediately, on another thread.
+    /// Reports the outcome once. The permit is dropped first, because the caller may propose again immediately, on
+    /// another thread.
     fn complete(&mut self, outcome: Result<AppliedProposal, ProposeError>) {
         if let Some(callback) = self.callback.take() {
             drop(self.permit.take());
@@ -155,7 +156,9 @@ fn to_outcome(result: ClientWriteResult<TypeConfig>) -> Result<AppliedProposal, 
         }),
         Err(ClientWriteError::LogEntryDiscarded(_)) => Err(ProposeError::UnknownOutcome),
         // Only membership changes and conditional writes return these errors. Neither of them is proposed here.
-        Err(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)) => Err(ProposeError::UnknownOutcome),
+        Err(ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)) => {
+            Err(ProposeError::UnknownOutcome)
+        }
     }
 }
 

@@ -47,10 +47,15 @@ impl Appender {
         &self.gate
     }
 
-    /// Accepts a request. It is answered when every channel has a result. One channel may be refused while others are stored.
+    /// Accepts a request. It is answered when every channel has a result. One channel may be refused while others are
+    /// stored.
     pub fn append(&self, request: &pb::AppendRequest, response: PendingResponse) {
         if let Err(refusal) = self.gate.check() {
-            self.metrics.count_refusal(if refusal.code == Code::DiskFull { RefusalReason::DiskFull } else { RefusalReason::WriteStall });
+            self.metrics.count_refusal(if refusal.code == Code::DiskFull {
+                RefusalReason::DiskFull
+            } else {
+                RefusalReason::WriteStall
+            });
             return response.refuse(&refusal);
         }
         let frames = match split_frames(request) {
@@ -65,7 +70,11 @@ impl Appender {
             match self.admit(checked.verdict, request.owner.as_ref()) {
                 Ok((bucket, message_count)) => {
                     let reply_to = ReplyTo::Append(Arc::clone(&pending), index);
-                    self.shards.started_channel_group(bucket).push(Item { frame: checked.frame, message_count, reply_to });
+                    self.shards.started_channel_group(bucket).push(Item {
+                        frame: checked.frame,
+                        message_count,
+                        reply_to,
+                    });
                 }
                 Err(refusal) => pending.refuse(index, &refusal),
             }
@@ -84,7 +93,11 @@ impl Appender {
         Err(Refusal::fenced("a newer owner of the bucket was seen"))
     }
 
-    fn admit(&self, verdict: Result<(Bucket, usize), Refusal>, owner: Option<&pb::Owner>) -> Result<(Bucket, usize), Refusal> {
+    fn admit(
+        &self,
+        verdict: Result<(Bucket, usize), Refusal>,
+        owner: Option<&pb::Owner>,
+    ) -> Result<(Bucket, usize), Refusal> {
         let (bucket, message_count) = verdict.inspect_err(|_| self.metrics.count_refusal(RefusalReason::Invalid))?;
         owner.map_or(Ok(()), |owner| self.claim_bucket(bucket, owner))?;
         Ok((bucket, message_count))
@@ -103,7 +116,8 @@ fn split_frames(request: &pb::AppendRequest) -> Result<Vec<CheckedFrame>, Refusa
         let unread = reader.rest();
         let batch = ChannelBatch::read(&mut reader).map_err(|_| malformed())?;
         let frame = unread.get(..unread.len() - reader.rest().len()).ok_or_else(malformed)?;
-        frames.push(CheckedFrame { frame: request.batches.slice_ref(frame), verdict: check_batch(&batch, frame.len()) });
+        frames
+            .push(CheckedFrame { frame: request.batches.slice_ref(frame), verdict: check_batch(&batch, frame.len()) });
     }
     if frames.is_empty() || frames.len() != usize::try_from(request.channels).unwrap_or(usize::MAX) {
         return Err(Refusal::rejected("number of channels does not fit the frames"));

@@ -1,10 +1,12 @@
 //! Fencing: only the newest known owner of a bucket may append (`docs/links-and-moves.md` §7).
 //!
-//! A channel worker claims its buckets before it reads their journal. From then on, appends of older owners are refused here. Appends that were
-//! accepted earlier are ahead of the claim in the queue, so they are also ahead of it in the log.
+//! A channel worker claims its buckets before it reads their journal. From then on, appends of older owners are refused
+//! here. Appends that were accepted earlier are ahead of the claim in the queue, so they are also ahead of it in the
+//! log.
 //!
-//! Owners are kept only in memory, so a restart of the cluster daemon forgets them. This is safe, because requests of dead owners were in the
-//! daemon's sockets and queues, and are lost too. Only living owners connect again, and a restarted worker claims its buckets before it reads.
+//! Owners are kept only in memory, so a restart of the cluster daemon forgets them. This is safe, because requests of
+//! dead owners were in the daemon's sockets and queues, and are lost too. Only living owners connect again, and a
+//! restarted worker claims its buckets before it reads.
 
 use parking_lot::Mutex;
 use wk_proto::cluster::v1::Owner;
@@ -23,8 +25,9 @@ impl Default for Fences {
 }
 
 impl Fences {
-    /// Returns true if `owner` is at least as new as the newest known owner, which it then replaces. Only the epoch at which an owner was first seen
-    /// counts. So an owner that has lost the bucket does not become newer when it learns a later epoch.
+    /// Returns true if `owner` is at least as new as the newest known owner, which it then replaces. Only the epoch at
+    /// which an owner was first seen counts. So an owner that has lost the bucket does not become newer when it learns
+    /// a later epoch.
     pub fn admit(&self, bucket: Bucket, owner: &Owner) -> bool {
         let mut owners = self.owners.lock();
         let Some(newest) = owners.get_mut(usize::from(bucket.index())) else { return false };
@@ -40,11 +43,13 @@ impl Fences {
 }
 
 fn is_same_incarnation(owner: &Owner, current: &Owner) -> bool {
-    (owner.slot, owner.born, owner.generation, owner.incarnation) == (current.slot, current.born, current.generation, current.incarnation)
+    (owner.slot, owner.born, owner.generation, owner.incarnation)
+        == (current.slot, current.born, current.generation, current.incarnation)
 }
 
-/// Compares two owners. A *slot* is a position in the pool of workers. In the same slot, the process that started later is newer, regardless of the
-/// epochs. For different slots, the owner with the higher epoch is newer, because in each epoch a bucket belongs to only one slot.
+/// Compares two owners. A *slot* is a position in the pool of workers. In the same slot, the process that started later
+/// is newer, regardless of the epochs. For different slots, the owner with the higher epoch is newer, because in each
+/// epoch a bucket belongs to only one slot.
 fn is_newer(owner: &Owner, current: &Owner) -> bool {
     if owner.slot == current.slot {
         (owner.born, owner.generation) > (current.born, current.generation)

@@ -22,8 +22,8 @@ use crate::limits::ENTRIES_IN_FLIGHT_MAX;
 use crate::metrics::{Metrics, RefusalReason};
 use crate::node::{ClusterState, GroupPlacement};
 
-/// A channel group. Every shard has one. If the group has data, its raft group is opened when this process starts. Otherwise the first request opens
-/// it.
+/// A channel group. Every shard has one. If the group has data, its raft group is opened when this process starts.
+/// Otherwise the first request opens it.
 #[derive(Debug)]
 pub struct ChannelGroup {
     placement: GroupPlacement,
@@ -97,13 +97,13 @@ impl ChannelGroup {
     /// Last applied index. 0: the group is not open.
     pub fn applied_index(&self) -> u64 {
         let Some(group) = self.group.get() else { return 0 };
-        // The journal may be ahead. Readers are notified as soon as a journal row is written, but the applied index is updated a moment later,
-        // perhaps on another thread.
+        // The journal may be ahead. Readers are notified as soon as a journal row is written, but the applied index is
+        // updated a moment later, perhaps on another thread.
         group.status().applied.unwrap_or(0).max(*self.journal_head.borrow())
     }
 
-    /// Whether opening the group has begun. If not, the group has no data and no queued work, because groups with data are opened when this process
-    /// starts.
+    /// Whether opening the group has begun. If not, the group has no data and no queued work, because groups with data
+    /// are opened when this process starts.
     #[must_use]
     pub fn is_started(&self) -> bool {
         self.state.lock().started
@@ -115,7 +115,8 @@ impl ChannelGroup {
         !std::mem::replace(&mut self.state.lock().started, true)
     }
 
-    /// Proposes a command after everything already in the queue, and waits for its response. `message_count`: number of messages in the command.
+    /// Proposes a command after everything already in the queue, and waits for its response. `message_count`: number of
+    /// messages in the command.
     ///
     /// # Cancel safety
     /// If the call is cancelled, the command may still be applied.
@@ -157,7 +158,8 @@ impl ChannelGroup {
         self.wake.notify_one();
         let mut closed = false;
         loop {
-            // Cancel-safe: a notification between two rounds is kept. If both branches are ready, the one not chosen runs in the next round.
+            // Cancel-safe: a notification between two rounds is kept. If both branches are ready, the one not chosen
+            // runs in the next round.
             tokio::select! {
                 () = self.wake.notified() => {}
                 () = stop.cancelled(), if !closed => {
@@ -232,9 +234,10 @@ impl ChannelGroup {
                     return;
                 }
             };
-            // If a result is missing, the state machine could not read this part of the entry, and stored neither this nor the following parts.
-            let result =
-                ChannelResult::read(&mut reader).unwrap_or_else(|_| ChannelResult::Refused(Refusal::rejected("frame has no result")));
+            // If a result is missing, the state machine could not read this part of the entry, and stored neither this
+            // nor the following parts.
+            let result = ChannelResult::read(&mut reader)
+                .unwrap_or_else(|_| ChannelResult::Refused(Refusal::rejected("frame has no result")));
             self.complete_channel(&pending, channel_index, result, applied_proposal.index);
         }
     }

@@ -9,8 +9,9 @@ use wk_telemetry::trace::{self, Step};
 use crate::error::Refusal;
 use crate::response::PendingResponse;
 
-/// Collects the results of all channels of a request, possibly from several threads. Each channel holds a reference until it has its result. Dropping
-/// the last reference answers the request. Channels without a result are then reported as unknown.
+/// Collects the results of all channels of a request, possibly from several threads. Each channel holds a reference
+/// until it has its result. Dropping the last reference answers the request. Channels without a result are then
+/// reported as unknown.
 #[derive(Debug)]
 pub(super) struct PendingAppend {
     /// Results, in the order of the channels in the request.
@@ -48,7 +49,9 @@ impl Drop for PendingAppend {
         let Some(response) = self.response.take() else { return };
         let results = std::mem::take(&mut self.results).into_iter();
         let channels = results
-            .map(|result| result.into_inner().unwrap_or_else(|| refused_result(&Refusal::unknown_outcome("channel was dropped"))))
+            .map(|result| {
+                result.into_inner().unwrap_or_else(|| refused_result(&Refusal::unknown_outcome("channel was dropped")))
+            })
             .collect();
         response.respond(ReplyResult::Append(pb::AppendReply { channels }));
     }
@@ -72,12 +75,15 @@ mod tests {
     fn responds_when_the_last_reference_is_dropped() {
         let (sender, mut replies) = mpsc::channel(1);
         let gauge = wk_telemetry::Metrics::new().gauge("wk_test_open", "Test.");
-        let response = PendingResponse::new(7, sender.try_reserve_owned().expect("room"), gauge.clone(), NodeStatus::default());
+        let response =
+            PendingResponse::new(7, sender.try_reserve_owned().expect("room"), gauge.clone(), NodeStatus::default());
         let pending = Arc::new(PendingAppend::new(4, response));
         std::thread::scope(|scope| {
             for index in 0..3 {
                 let pending = Arc::clone(&pending);
-                scope.spawn(move || pending.complete(index, pb::ChannelAppended { index: index as u64, ..Default::default() }));
+                scope.spawn(move || {
+                    pending.complete(index, pb::ChannelAppended { index: index as u64, ..Default::default() })
+                });
             }
         });
         assert!(replies.try_recv().is_err() && gauge.get() == 1, "one channel is missing");

@@ -44,10 +44,11 @@ pub(super) struct Queue {
 }
 
 impl Queue {
-    /// Adds an item, or returns it if the queue is full. An empty queue accepts an item of any size. Commands without messages are always accepted,
-    /// because they are rare.
+    /// Adds an item, or returns it if the queue is full. An empty queue accepts an item of any size. Commands without
+    /// messages are always accepted, because they are rare.
     pub(super) fn push(&mut self, item: Item) -> Result<(), Item> {
-        let full = self.message_count + item.message_count > QUEUE_MESSAGES_MAX || self.bytes + item.frame.len() > QUEUE_BYTES_MAX;
+        let full = self.message_count + item.message_count > QUEUE_MESSAGES_MAX
+            || self.bytes + item.frame.len() > QUEUE_BYTES_MAX;
         if full && !self.items.is_empty() && item.message_count > 0 {
             return Err(item);
         }
@@ -92,8 +93,8 @@ impl Queue {
     }
 }
 
-/// Items of the next raft entry, in order. They are taken from the queue first and copied into the entry later, so that the queue is not locked
-/// during the copy.
+/// Items of the next raft entry, in order. They are taken from the queue first and copied into the entry later, so that
+/// the queue is not locked during the copy.
 #[derive(Debug)]
 pub(super) struct EntryItems {
     items: Vec<Item>,
@@ -141,7 +142,11 @@ mod tests {
         let (sender, _receiver) = mpsc::channel(1);
         let gauge = wk_telemetry::Metrics::new().gauge("wk_test_open", "Test.");
         let response = PendingResponse::new(1, sender.try_reserve_owned().expect("room"), gauge, NodeStatus::default());
-        Item { frame: vec![7; bytes].into(), message_count, reply_to: ReplyTo::Append(Arc::new(PendingAppend::new(1, response)), 0) }
+        Item {
+            frame: vec![7; bytes].into(),
+            message_count,
+            reply_to: ReplyTo::Append(Arc::new(PendingAppend::new(1, response)), 0),
+        }
     }
 
     #[test]
@@ -149,7 +154,8 @@ mod tests {
         let mut queue = Queue::default();
         queue.push(item(10, QUEUE_MESSAGES_MAX)).expect("room");
         let (result_tx, _result_rx) = oneshot::channel();
-        let command = Item { frame: Bytes::from_static(b"fence"), message_count: 0, reply_to: ReplyTo::Command(result_tx) };
+        let command =
+            Item { frame: Bytes::from_static(b"fence"), message_count: 0, reply_to: ReplyTo::Command(result_tx) };
         queue.push(command).expect("a command always fits");
         assert_eq!(next_entry(&mut queue).map(|entry| entry.message_count), Some(QUEUE_MESSAGES_MAX));
         queue.push(item(10, 1)).expect("room");

@@ -1,5 +1,5 @@
-//! Decides whether writes are accepted. A background task updates the decision once a second, and every write checks it. The gate also has flags
-//! for a nearly full disk, a slow log and differing clocks.
+//! Decides whether writes are accepted. A background task updates the decision once a second, and every write checks
+//! it. The gate also has flags for a nearly full disk, a slow log and differing clocks.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -11,8 +11,8 @@ use wk_proto::cluster::v1::Code;
 use crate::error::Refusal;
 use crate::limits::OUTAGE_RECOVERY_DELAY;
 
-/// Stores whether writes are accepted and, if not, the refusal to return. Its flags tell whether a disk is nearly full, the log is slow, or the
-/// clocks of the nodes differ. Cheap to check.
+/// Stores whether writes are accepted and, if not, the refusal to return. Its flags tell whether a disk is nearly full,
+/// the log is slow, or the clocks of the nodes differ. Cheap to check.
 #[derive(Debug)]
 pub struct WriteGate {
     refusal: watch::Sender<Option<Refusal>>,
@@ -32,7 +32,8 @@ struct Outage {
 }
 
 impl Outage {
-    /// Records whether this node can store. `failure`: the reason why it cannot, and how long this must last before it counts.
+    /// Records whether this node can store. `failure`: the reason why it cannot, and how long this must last before it
+    /// counts.
     fn update(&mut self, now: Instant, failure: Option<(String, Duration)>) {
         let Some((failure, grace)) = failure else {
             self.since = None;
@@ -125,7 +126,8 @@ impl WriteGate {
         outage.since.is_some() && outage.last_reason.is_some()
     }
 
-    /// Reason why this node cannot store, or recently could not. While there is a reason, the node should not be chosen to serve.
+    /// Reason why this node cannot store, or recently could not. While there is a reason, the node should not be chosen
+    /// to serve.
     #[must_use]
     pub fn outage_reason(&self) -> Option<String> {
         self.outage.lock().last_reason.as_ref().map(|(reason, _)| reason.clone())
@@ -165,7 +167,10 @@ mod tests {
             );
             outage.last_reason.as_ref().map(|(reason, _)| reason.clone())
         };
-        assert_eq!([update(0, Some(("behind", 5))), update(4, Some(("behind", 5))), update(5, None)], [None, None, None]);
+        assert_eq!(
+            [update(0, Some(("behind", 5))), update(4, Some(("behind", 5))), update(5, None)],
+            [None, None, None]
+        );
         assert_eq!([update(6, Some(("behind", 5))), update(11, Some(("behind", 5)))], [None, Some("behind".into())]);
         assert_eq!(update(12, Some(("full", 0))).as_deref(), Some("full"));
         let almost_recovered_s = OUTAGE_RECOVERY_DELAY.as_secs() - 1;

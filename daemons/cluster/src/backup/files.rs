@@ -36,19 +36,22 @@ pub(super) struct SourceFile {
 }
 
 impl SourceFile {
-    /// Opens the file. If it was removed after it was listed, the backup contains zeros instead, because plugins may remove their files at any time.
-    /// A missing database file is an error.
+    /// Opens the file. If it was removed after it was listed, the backup contains zeros instead, because plugins may
+    /// remove their files at any time. A missing database file is an error.
     pub(super) fn open(&self) -> Result<Box<dyn Read>, BackupError> {
         match FsFile::open(&self.path) {
             Ok(file) => Ok(Box::new(file)),
-            Err(err) if err.kind() == io::ErrorKind::NotFound && !self.file.name.starts_with(DB_PREFIX) => Ok(Box::new(io::empty())),
+            Err(err) if err.kind() == io::ErrorKind::NotFound && !self.file.name.starts_with(DB_PREFIX) => {
+                Ok(Box::new(io::empty()))
+            }
             Err(err) => Err(file_error("read", &self.path)(err)),
         }
     }
 }
 
 impl ExtraFiles {
-    /// Takes the paths from a configuration. `file` stays empty, because the configuration does not contain its own path.
+    /// Takes the paths from a configuration. `file` stays empty, because the configuration does not contain its own
+    /// path.
     pub fn from_config(config: &wk_config::Config) -> Self {
         Self {
             data_dir: config.data_path(),
@@ -81,8 +84,8 @@ impl ExtraFiles {
     }
 }
 
-/// Copies the API's records of erased users, and its audit log. Call it before the database is copied. Otherwise a record could say
-/// that a user is erased while the copied database still has their data.
+/// Copies the API's records of erased users, and its audit log. Call it before the database is copied. Otherwise a
+/// record could say that a user is erased while the copied database still has their data.
 pub(super) fn copy_audit_files(data_dir: &Path, temp_dir: &Path) -> Result<Vec<SourceFile>, BackupError> {
     // If the audit log is rotated in between, its entries appear twice, but none is missing.
     let audit_logs = ["api/ledger", "api/ledger.1"].map(|name| stat_file(name.to_owned(), data_dir.join(name)));
@@ -92,7 +95,8 @@ pub(super) fn copy_audit_files(data_dir: &Path, temp_dir: &Path) -> Result<Vec<S
     }
     for SourceFile { file, path } in sources {
         let destination = temp_dir.join(&file.name);
-        let copied = fs::create_dir_all(destination.parent().unwrap_or(temp_dir)).and_then(|()| fs::copy(&path, &destination));
+        let copied =
+            fs::create_dir_all(destination.parent().unwrap_or(temp_dir)).and_then(|()| fs::copy(&path, &destination));
         match copied {
             Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(file_error("copy", &path)(err)),
             _ => {}
@@ -129,8 +133,10 @@ fn list_folder(name: &str, folder: &Path) -> Result<Vec<SourceFile>, BackupError
         for entry in entries {
             let entry = entry.map_err(file_error("read", &folder))?;
             let path = entry.path();
-            let file_name =
-                entry.file_name().into_string().map_err(|_| file_error("read", &path)(io::Error::other("its name is no text")))?;
+            let file_name = entry
+                .file_name()
+                .into_string()
+                .map_err(|_| file_error("read", &path)(io::Error::other("its name is no text")))?;
             let name = format!("{name}/{file_name}");
             if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
                 folders.push((name, path));
@@ -177,10 +183,12 @@ mod tests {
             let files = extra_files.list(with_plugins).unwrap();
             files.into_iter().map(|source| (source.file.name, source.file.executable)).collect::<Vec<_>>()
         };
-        let base_files = ["config/wukongim.yaml", "api/password", "plugin-host/a.json"].map(|name| (name.to_owned(), false));
+        let base_files =
+            ["config/wukongim.yaml", "api/password", "plugin-host/a.json"].map(|name| (name.to_owned(), false));
         assert_eq!(names(&extra_files, false), base_files);
-        let expected_with =
-            |data_dir: &str| [base_files.to_vec(), vec![(data_dir.to_owned(), false), ("plugins/robot".to_owned(), true)]].concat();
+        let expected_with = |data_dir: &str| {
+            [base_files.to_vec(), vec![(data_dir.to_owned(), false), ("plugins/robot".to_owned(), true)]].concat()
+        };
         assert_eq!(names(&extra_files, true), expected_with("plugins/plugindata/old"));
         let mut relocated = names(&ExtraFiles { plugin_data_dir: root_dir.path().join("kept"), ..extra_files }, true);
         relocated.sort();
@@ -211,7 +219,8 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let table = root.path().join("000007.sst");
         fs::write(&table, "rows").unwrap();
-        let (db_files, extra_files) = (list_db_files(root.path()).unwrap(), list_folder("plugins", root.path()).unwrap());
+        let (db_files, extra_files) =
+            (list_db_files(root.path()).unwrap(), list_folder("plugins", root.path()).unwrap());
         assert!(db_files[0].open().is_ok() && extra_files[0].open().is_ok());
         fs::remove_file(table).unwrap();
         assert!(db_files[0].open().is_err() && extra_files[0].open().is_ok());

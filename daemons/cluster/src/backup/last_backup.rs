@@ -26,8 +26,10 @@ impl LastBackup {
     pub(super) fn open(folder: &Path, time_gauge: IntGauge) -> Self {
         let path = folder.join(FILE_NAME);
         let text = fs::read_to_string(&path).unwrap_or_default();
-        let newest =
-            text.trim().split_once(' ').and_then(|(created_at_ms, bytes)| Some((created_at_ms.parse().ok()?, bytes.parse().ok()?)));
+        let newest = text
+            .trim()
+            .split_once(' ')
+            .and_then(|(created_at_ms, bytes)| Some((created_at_ms.parse().ok()?, bytes.parse().ok()?)));
         let this = Self { path, newest: Mutex::new(newest.unwrap_or_default()), time_gauge };
         this.update_gauge();
         this
@@ -69,7 +71,9 @@ mod tests {
     #[test]
     fn newest_backup_survives_restart_and_clock_reset() {
         let folder = tempfile::tempdir().unwrap();
-        let open = || LastBackup::open(folder.path(), wk_telemetry::Metrics::new().gauge("wk_test_backup_seconds", "For a test."));
+        let open = || {
+            LastBackup::open(folder.path(), wk_telemetry::Metrics::new().gauge("wk_test_backup_seconds", "For a test."))
+        };
         let last_backup = open();
         assert_eq!((last_backup.newest(), last_backup.time_gauge.get()), ((0, 0), 0));
         for (created_at_ms, bytes) in [(5_000, 7), (4_000, 9)] {

@@ -1,5 +1,5 @@
-//! Sends a backup in parts, with a rate limit. Files that the node removes during a backup stay on disk until its end. So the backup stops when the
-//! disk gets too full.
+//! Sends a backup in parts, with a rate limit. Files that the node removes during a backup stay on disk until its end.
+//! So the backup stops when the disk gets too full.
 
 use std::io::{self, Write};
 use std::path::PathBuf;
@@ -73,8 +73,9 @@ impl DiskGuard {
                 let free_mb = disk.free_bytes >> 20;
                 let reserve_mb = self.reserve_bytes >> 20;
                 let text = format!(
-                    "the disk of {folder} has {free_mb} MB left. Deleted files keep using space during a backup, so the \
-                     backup stops early: below {reserve_mb} MB (storage.diskReserve) messages would be refused. Free some disk space"
+                    "the disk of {folder} has {free_mb} MB left. Deleted files keep using space during a backup, so \
+                     the backup stops early: below {reserve_mb} MB (storage.diskReserve) messages would be refused. \
+                     Free some disk space"
                 );
                 Err(io::Error::new(io::ErrorKind::StorageFull, text))
             }
@@ -95,7 +96,9 @@ impl DiskGuard {
                 let free_mb = disk.free_bytes >> 20;
                 let needed = needed >> 20;
                 let text = format!(
-                    "the disk of {folder} has {free_mb} MB left, and a backup needs {needed} MB: the state has to be copied first, because its files cannot be linked here. Make room, or set supervisor.sandbox to false (on Linux 5.13 to 5.18 it forbids links)"
+                    "the disk of {folder} has {free_mb} MB left, and a backup needs {needed} MB: the state has to be \
+                     copied first, because its files cannot be linked here. Make room, or set supervisor.sandbox to \
+                     false (on Linux 5.13 to 5.18 it forbids links)"
                 );
                 Err(io::Error::new(io::ErrorKind::StorageFull, text))
             }
@@ -137,8 +140,8 @@ impl<'a> PartWriter<'a> {
         if self.sink.send(Ok(part)) { Ok(()) } else { Err(io::ErrorKind::BrokenPipe.into()) }
     }
 
-    /// Waits until the rate limit and the queue allow the next part. Meanwhile it checks the free space, because a slow caller also keeps removed
-    /// files on disk.
+    /// Waits until the rate limit and the queue allow the next part. Meanwhile it checks the free space, because a slow
+    /// caller also keeps removed files on disk.
     fn throttle(&self) -> io::Result<()> {
         let due = Duration::from_millis(self.sent_bytes.saturating_mul(1_000) / self.bytes_per_s);
         while self.started.elapsed() < due || self.sink.tx.capacity() == 0 {

@@ -1,8 +1,10 @@
-//! Lists sorted by age, the newest entry first: channels by their oldest message, rows of a table by a time in them, and all bans and mutes.
+//! Lists sorted by age, the newest entry first: channels by their oldest message, rows of a table by a time in them,
+//! and all bans and mutes.
 //!
-//! Rows are stored by id, so the newest ones cannot be found directly. [`AgeCache`] reads the ids and times of a list on the first request, and keeps
-//! them in memory. [`DataDb::list_version`] tells in which buckets rows were added or removed since then, and only these are read again. So a page costs a
-//! pass through the cached times, and reads of the rows that it shows. Writes have no extra cost.
+//! Rows are stored by id, so the newest ones cannot be found directly. [`AgeCache`] reads the ids and times of a list
+//! on the first request, and keeps them in memory. [`DataDb::list_version`] tells in which buckets rows were added or
+//! removed since then, and only these are read again. So a page costs a pass through the cached times, and reads of the
+//! rows that it shows. Writes have no extra cost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -56,7 +58,8 @@ pub(super) struct BucketEntries {
 
 impl BucketEntries {
     fn load(db: &DataDb, list: ListKind, bucket: Bucket) -> Result<Self, Refusal> {
-        let (mut cached, mut result) = (Self { list_version: Some(db.list_version(list, bucket)), ..Self::default() }, Ok(()));
+        let (mut cached, mut result) =
+            (Self { list_version: Some(db.list_version(list, bucket)), ..Self::default() }, Ok(()));
         let (cf, prefix) = match keys::table_of(list) {
             Some(table) => (Cf::Meta, keys::table_prefix(bucket, table)),
             None => row_kind_prefix(bucket, 0),
@@ -89,7 +92,8 @@ impl BucketEntries {
         }
     }
 
-    /// Whether an entry is still valid. The check is needed because expired bans and mutes are not deleted from the database.
+    /// Whether an entry is still valid. The check is needed because expired bans and mutes are not deleted from the
+    /// database.
     fn is_active(&self, index: usize, now_ms: i64) -> bool {
         self.expiry_times_ms.get(index).is_none_or(|expires_at_ms| *expires_at_ms > now_ms)
     }
@@ -104,7 +108,8 @@ impl BucketEntries {
         self.entries.iter().map(|entry| (self.id(entry), entry.sub_id))
     }
 
-    /// For channels with messages: whether the list contains this channel. The entries are sorted by type and id, as their rows are.
+    /// For channels with messages: whether the list contains this channel. The entries are sorted by type and id, as
+    /// their rows are.
     pub(super) fn contains(&self, id: &str, channel_type: u8) -> bool {
         self.entries.binary_search_by(|entry| (entry.sub_id, self.id(entry)).cmp(&(channel_type, id))).is_ok()
     }
@@ -141,8 +146,10 @@ struct RowSummary<'a> {
 fn summarize_row<'a>(list: ListKind, key: &'a [u8], value: &[u8]) -> Result<Option<RowSummary<'a>>, StoreError> {
     let malformed = || StoreError::Malformed { what: "key of a list" };
     if list == ListKind::ChannelLogs {
-        let (sub_id, id) =
-            key.split_first().and_then(|(sub_id, id)| Some((*sub_id, std::str::from_utf8(id).ok()?))).ok_or_else(malformed)?;
+        let (sub_id, id) = key
+            .split_first()
+            .and_then(|(sub_id, id)| Some((*sub_id, std::str::from_utf8(id).ok()?)))
+            .ok_or_else(malformed)?;
         let row = ChannelRow::decode(value)?;
         let log = RowSummary {
             id,
@@ -166,23 +173,29 @@ fn summarize_row<'a>(list: ListKind, key: &'a [u8], value: &[u8]) -> Result<Opti
                 ..with_time(row.created_at_ms)
             })
         }
-        ListKind::Restricted => {
-            pb::ChannelInfoRow::decode(value).ok().filter(|row| row.ban || row.send_ban).map(|row| summarize_restrictions(&row))
-        }
+        ListKind::Restricted => pb::ChannelInfoRow::decode(value)
+            .ok()
+            .filter(|row| row.ban || row.send_ban)
+            .map(|row| summarize_restrictions(&row)),
     };
     Ok(row.and_then(|row| Some(RowSummary { id, sub_id: u8::try_from(sub_id).ok()?, ..row })))
 }
 
 /// Combines a ban and a mute: the later start and the later end.
 fn summarize_restrictions(row: &pb::ChannelInfoRow) -> RowSummary<'static> {
-    let restrictions = [(row.ban, &row.banned), (row.send_ban, &row.muted)].into_iter().filter(|(is_active, _)| *is_active);
+    let restrictions =
+        [(row.ban, &row.banned), (row.send_ban, &row.muted)].into_iter().filter(|(is_active, _)| *is_active);
     // Bans and mutes that were set through the first version of the HTTP API have no times.
     let times = restrictions.map(|(_, restriction)| {
         restriction.as_ref().map_or((row.updated_at_ms, 0), |restriction| (restriction.since_ms, restriction.until_ms))
     });
     times.fold(RowSummary { expires_at_ms: Some(0), ..RowSummary::default() }, |all, (since_ms, until_ms)| {
         let expires_at_ms = if until_ms == 0 { i64::MAX } else { until_ms };
-        RowSummary { time_ms: all.time_ms.max(since_ms), expires_at_ms: all.expires_at_ms.max(Some(expires_at_ms)), ..all }
+        RowSummary {
+            time_ms: all.time_ms.max(since_ms),
+            expires_at_ms: all.expires_at_ms.max(Some(expires_at_ms)),
+            ..all
+        }
     })
 }
 
@@ -220,8 +233,10 @@ impl AgeCache {
             _ => return Err(Refusal::rejected("rows of this table have no age")),
         };
         let table = keys::table_of(list);
-        let KeyPage { keys: page_keys, last_sort_key: cursor, total, has_more } = self.select_page(db, list, request)?;
-        let to_row_key = |(id, sub_id): (String, u8)| pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub_id.into() };
+        let KeyPage { keys: page_keys, last_sort_key: cursor, total, has_more } =
+            self.select_page(db, list, request)?;
+        let to_row_key =
+            |(id, sub_id): (String, u8)| pb::RowKey { table: table.map_or(0, Into::into), id, sub: sub_id.into() };
         let row_keys: Vec<pb::RowKey> = page_keys.into_iter().map(to_row_key).collect();
         let stored = match table {
             Some(_) => db.multi_get(Cf::Meta, &row_keys.iter().map(keys::row).collect::<Result<Vec<_>, _>>()?)?,
@@ -231,7 +246,8 @@ impl AgeCache {
             return Err(Refusal::too_large("the rows of the page are too large"));
         }
         // A row may have been removed since its id was cached.
-        let to_row = |(key, value): (pb::RowKey, Option<Bytes>)| Some(pb::PutRow { key: Some(key), value: value?.into() });
+        let to_row =
+            |(key, value): (pb::RowKey, Option<Bytes>)| Some(pb::PutRow { key: Some(key), value: value?.into() });
         let mut rows: Vec<pb::PutRow> = row_keys.into_iter().zip(stored).filter_map(to_row).collect();
         if request.page.is_some_and(|page| page.newer) {
             rows.reverse();
@@ -242,8 +258,8 @@ impl AgeCache {
     /// Passes the cached channels with messages, and those with settings, to `read_lists`.
     ///
     /// # Errors
-    /// [`Refusal`]: there are too many channels, or the time ran out while the cache was updated. In the second case, the next request continues the
-    /// update.
+    /// [`Refusal`]: there are too many channels, or the time ran out while the cache was updated. In the second case,
+    /// the next request continues the update.
     pub(super) fn with_channel_lists<T>(
         &self,
         db: &DataDb,
@@ -261,7 +277,8 @@ impl AgeCache {
 
     fn select_page(&self, db: &DataDb, list: ListKind, request: &pb::NewestRequest) -> Result<KeyPage, Refusal> {
         let limit = usize::try_from(request.limit).ok().filter(|_| (1..=ROWS_MAX).contains(&request.limit));
-        let (page, limit) = (request.page.unwrap_or_default(), limit.ok_or_else(|| Refusal::rejected("limit is out of range"))?);
+        let (page, limit) =
+            (request.page.unwrap_or_default(), limit.ok_or_else(|| Refusal::rejected("limit is out of range"))?);
         let mut lists = self.lists.lock();
         refresh(&mut lists, db, list, Instant::now() + SEARCH_TIMEOUT)?;
         let (cached, now_ms) = (lists.get(&list).map_or(&[][..], Vec::as_slice), unix_ms());
@@ -269,12 +286,15 @@ impl AgeCache {
             let flags = (u8::from(request.ban) * FLAG_BAN) | (u8::from(request.disband) * FLAG_DISBAND);
             request.sub.is_none_or(|sub_id| sub_id == u32::from(entry.sub_id)) && entry.flags & flags == flags
         };
-        // Keeps the entries nearest to the start of the page, as (distance, bucket, index). One entry more than the limit shows that a next page
-        // exists.
+        // Keeps the entries nearest to the start of the page, as (distance, bucket, index). One entry more than the
+        // limit shows that a next page exists.
         let (mut selected, mut total) = (BTreeSet::new(), 0);
         for (bucket, cached) in cached.iter().enumerate() {
-            for (index, entry) in
-                cached.entries.iter().enumerate().filter(|(index, entry)| matches(entry) && cached.is_active(*index, now_ms))
+            for (index, entry) in cached
+                .entries
+                .iter()
+                .enumerate()
+                .filter(|(index, entry)| matches(entry) && cached.is_active(*index, now_ms))
             {
                 total += 1;
                 let distance = |sort_key: i64| if page.newer { sort_key } else { sort_key.saturating_neg() };
@@ -294,7 +314,11 @@ impl AgeCache {
             let cached = cached.get(*bucket)?;
             cached.entries.get(*index).map(|entry| (cached.id(entry).to_owned(), entry.sub_id))
         };
-        let last_key = selected.iter().take(limit).next_back().map_or(0, |(distance, ..)| if page.newer { *distance } else { -distance });
+        let last_key = selected
+            .iter()
+            .take(limit)
+            .next_back()
+            .map_or(0, |(distance, ..)| if page.newer { *distance } else { -distance });
         Ok(KeyPage {
             keys: selected.iter().take(limit).filter_map(to_key).collect(),
             last_sort_key: last_key,
@@ -304,7 +328,8 @@ impl AgeCache {
     }
 }
 
-/// Reloads the buckets that have changed, and returns their number. If the deadline passes, fails but keeps the buckets that were already reloaded.
+/// Reloads the buckets that have changed, and returns their number. If the deadline passes, fails but keeps the buckets
+/// that were already reloaded.
 fn refresh(cached_lists: &mut CachedLists, db: &DataDb, list: ListKind, deadline: Instant) -> Result<usize, Refusal> {
     let (buckets, mut reloaded) = (cached_lists.entry(list).or_default(), 0);
     buckets.resize_with(usize::from(BUCKETS), BucketEntries::default);
@@ -360,7 +385,8 @@ mod tests {
                 ..Default::default()
             };
             for id in [format!("g{n}"), format!("g{n}{CMD_SUFFIX}")] {
-                let key = store_keys::chan(Bucket::for_key(&format!("g{n}")), if n % 2 == 0 { 2 } else { 3 }, id.as_bytes());
+                let key =
+                    store_keys::chan(Bucket::for_key(&format!("g{n}")), if n % 2 == 0 { 2 } else { 3 }, id.as_bytes());
                 batch.put(Cf::Chan, key, row.encode());
             }
         }
@@ -371,8 +397,9 @@ mod tests {
         };
         let age_cache = AgeCache::default();
         let fetch_page = |sub_id, page| {
-            let reply =
-                age_cache.list_newest(&db, &pb::NewestRequest { sub: sub_id, page: Some(page), limit: 7, ..Default::default() }).unwrap();
+            let reply = age_cache
+                .list_newest(&db, &pb::NewestRequest { sub: sub_id, page: Some(page), limit: 7, ..Default::default() })
+                .unwrap();
             let names: Vec<_> = reply.rows.into_iter().filter_map(|row| row.key).map(|key| (key.id, key.sub)).collect();
             (names, reply.more, reply.total)
         };
@@ -409,7 +436,12 @@ mod tests {
         let (mut batch, now_ms) = (Batch::new(), unix_ms());
         let restriction = |since_ms, until_ms| Some(pb::Bar { since_ms, until_ms, ..Default::default() });
         for n in 0..2_000 {
-            put_channel_info(&mut batch, &format!("u{n}"), 1, &pb::ChannelInfoRow { large: true, created_at_ms: n, ..Default::default() });
+            put_channel_info(
+                &mut batch,
+                &format!("u{n}"),
+                1,
+                &pb::ChannelInfoRow { large: true, created_at_ms: n, ..Default::default() },
+            );
         }
         let both = pb::ChannelInfoRow {
             ban: true,
@@ -431,11 +463,18 @@ mod tests {
             2,
             &pb::ChannelInfoRow { ban: true, banned: restriction(8, now_ms + 86_400_000), ..Default::default() },
         );
-        put_channel_info(&mut batch, "first", 1, &pb::ChannelInfoRow { ban: true, updated_at_ms: 6, ..Default::default() });
+        put_channel_info(
+            &mut batch,
+            "first",
+            1,
+            &pb::ChannelInfoRow { ban: true, updated_at_ms: 6, ..Default::default() },
+        );
         db.write(&batch).unwrap();
         let age_cache = AgeCache::default();
         let fetch_page = |request| {
-            let reply = age_cache.list_newest(&db, &pb::NewestRequest { table: pb::Table::Barred.into(), limit: 2, ..request }).unwrap();
+            let reply = age_cache
+                .list_newest(&db, &pb::NewestRequest { table: pb::Table::Barred.into(), limit: 2, ..request })
+                .unwrap();
             let ids: Vec<String> = reply.rows.into_iter().map(|row| row.key.unwrap().id).collect();
             (ids.join(" "), reply.more, reply.total, reply.beside)
         };
@@ -460,19 +499,29 @@ mod tests {
         db.write(&batch).unwrap();
         let age_cache = AgeCache::default();
         let fetch_page = |request| {
-            let reply =
-                age_cache.list_newest(&db, &pb::NewestRequest { table: pb::Table::ChannelInfo.into(), limit: 3, ..request }).unwrap();
+            let reply = age_cache
+                .list_newest(&db, &pb::NewestRequest { table: pb::Table::ChannelInfo.into(), limit: 3, ..request })
+                .unwrap();
             let ids: Vec<String> = reply.rows.into_iter().map(|row| row.key.unwrap().id).collect();
             (ids.join(" "), reply.more, reply.total)
         };
-        let reload = || refresh(&mut age_cache.lists.lock(), &db, ListKind::ChannelSettings, Instant::now() + SEARCH_TIMEOUT).unwrap();
+        let reload = || {
+            refresh(&mut age_cache.lists.lock(), &db, ListKind::ChannelSettings, Instant::now() + SEARCH_TIMEOUT)
+                .unwrap()
+        };
         assert_eq!(fetch_page(pb::NewestRequest::default()), ("g4999 g4998 g4997".into(), true, 5_000));
         assert_eq!(reload(), 0);
         // One channel is banned, one is removed, and one is new.
         let mut batch = Batch::new();
-        put_channel_info(&mut batch, "g77", 2, &pb::ChannelInfoRow { created_at_ms: 78, ban: true, ..Default::default() });
+        put_channel_info(
+            &mut batch,
+            "g77",
+            2,
+            &pb::ChannelInfoRow { created_at_ms: 78, ban: true, ..Default::default() },
+        );
         put_channel_info(&mut batch, "new", 3, &pb::ChannelInfoRow { created_at_ms: 9_999, ..Default::default() });
-        let removed_key = keys::row(&pb::RowKey { table: pb::Table::ChannelInfo.into(), id: "g4999".into(), sub: 2 }).unwrap();
+        let removed_key =
+            keys::row(&pb::RowKey { table: pb::Table::ChannelInfo.into(), id: "g4999".into(), sub: 2 }).unwrap();
         batch.delete(Cf::Meta, &removed_key);
         batch.mark_list_changed(ListKind::ChannelSettings, Bucket::for_key("g4999"));
         db.write(&batch).unwrap();
@@ -492,7 +541,12 @@ mod tests {
         let (_folder, db) = db();
         let mut batch = Batch::new();
         (0..100_000).for_each(|n| {
-            put_channel_info(&mut batch, &format!("group{n}"), 2, &pb::ChannelInfoRow { created_at_ms: n, ..Default::default() })
+            put_channel_info(
+                &mut batch,
+                &format!("group{n}"),
+                2,
+                &pb::ChannelInfoRow { created_at_ms: n, ..Default::default() },
+            )
         });
         db.write(&batch).unwrap();
         let age_cache = AgeCache::default();

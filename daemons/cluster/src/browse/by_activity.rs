@@ -1,7 +1,8 @@
 //! Lists channels by their last activity: the newest message, or the creation of the channel.
 //!
-//! If an id prefix is given, all matching channels are read, up to a limit. Without a prefix, only the buckets that can contribute to the page are
-//! read, because [`AgeCache`] caches the time of the newest message in each bucket. The cost does not depend on the number of channels.
+//! If an id prefix is given, all matching channels are read, up to a limit. Without a prefix, only the buckets that can
+//! contribute to the page are read, because [`AgeCache`] caches the time of the newest message in each bucket. The cost
+//! does not depend on the number of channels.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,15 +24,21 @@ use crate::shard::keys;
 /// Time, id and type: the sort order of a response.
 type SortKey = (Reverse<i64>, String, u32);
 
-/// Returns one page of channels, without duplicates. The request gives the id prefix, the channel type, and the start of the page.
+/// Returns one page of channels, without duplicates. The request gives the id prefix, the channel type, and the start
+/// of the page.
 ///
 /// # Errors
 /// [`Refusal`], also when more than [`ACTIVITY_SORT_CHANNELS_MAX`] channels have this prefix.
-pub fn list_by_activity(db: &DataDb, age_cache: &AgeCache, request: &pb::ChannelsRequest) -> Result<pb::ChannelsReply, Refusal> {
+pub fn list_by_activity(
+    db: &DataDb,
+    age_cache: &AgeCache,
+    request: &pb::ChannelsRequest,
+) -> Result<pb::ChannelsReply, Refusal> {
     let (bucket, limit) = check_bucket_and_limit(request.bucket, request.limit)?;
     let buckets = BucketRange::new(bucket, request.through)?;
     if request.prefix.is_empty() {
-        return age_cache.with_channel_lists(db, LIST_PAGE_TIMEOUT, |lists| list_all(db, lists, request, &buckets, limit))?;
+        return age_cache
+            .with_channel_lists(db, LIST_PAGE_TIMEOUT, |lists| list_all(db, lists, request, &buckets, limit))?;
     }
     list_with_prefix(db, request, &buckets, limit, ACTIVITY_SORT_CHANNELS_MAX)
 }
@@ -65,12 +72,16 @@ impl PageBuilder {
         channel_type: u32,
         is_unlisted: impl Fn() -> Result<bool, StoreError>,
     ) -> Result<(), Refusal> {
-        let sorts_before = |sort_key: &SortKey| (Reverse(time_ms), id, channel_type) < (sort_key.0, sort_key.1.as_str(), sort_key.2);
-        let is_on_earlier_page = |sort_key: &SortKey| (Reverse(time_ms), id, channel_type) <= (sort_key.0, sort_key.1.as_str(), sort_key.2);
+        let sorts_before =
+            |sort_key: &SortKey| (Reverse(time_ms), id, channel_type) < (sort_key.0, sort_key.1.as_str(), sort_key.2);
+        let is_on_earlier_page =
+            |sort_key: &SortKey| (Reverse(time_ms), id, channel_type) <= (sort_key.0, sort_key.1.as_str(), sort_key.2);
         if self.after.as_ref().is_some_and(is_on_earlier_page) {
             return Ok(());
         }
-        if self.selected.len() == self.limit && !self.selected.last_key_value().is_some_and(|(last, ())| sorts_before(last)) {
+        if self.selected.len() == self.limit
+            && !self.selected.last_key_value().is_some_and(|(last, ())| sorts_before(last))
+        {
             // A channel with a log is already counted, so its settings row does not count again.
             self.has_more = self.has_more || is_unlisted()?;
             return Ok(());
@@ -85,9 +96,17 @@ impl PageBuilder {
     }
 
     fn build(self, demo_count: u64) -> pb::ChannelsReply {
-        let next =
-            self.selected.last_key_value().filter(|_| self.has_more).map(|(sort_key, ())| encode_cursor(sort_key)).unwrap_or_default();
-        let channels = self.selected.into_keys().map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type }).collect();
+        let next = self
+            .selected
+            .last_key_value()
+            .filter(|_| self.has_more)
+            .map(|(sort_key, ())| encode_cursor(sort_key))
+            .unwrap_or_default();
+        let channels = self
+            .selected
+            .into_keys()
+            .map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type })
+            .collect();
         pb::ChannelsReply { channels, next, sorted: true, partial: false, total: None, of_demo: demo_count }
     }
 }
@@ -107,12 +126,18 @@ fn scan_logs(
         timeout: LIST_PAGE_TIMEOUT,
     };
     layout.scan(db, buckets, &request.prefix, &request.prefix, |_, key, value| {
-        let split = key.split_first().and_then(|(channel_type, id)| Some((u32::from(*channel_type), std::str::from_utf8(id).ok()?)));
+        let split = key
+            .split_first()
+            .and_then(|(channel_type, id)| Some((u32::from(*channel_type), std::str::from_utf8(id).ok()?)));
         let (channel_type, id) = split.ok_or_else(malformed_key)?;
         if ![0, channel_type].contains(&request.r#type) {
             return Ok(false);
         }
-        on_log(if id.ends_with(CMD_SUFFIX) { i64::MIN } else { ChannelRow::decode(value)?.last_time_ms }, id, channel_type)?;
+        on_log(
+            if id.ends_with(CMD_SUFFIX) { i64::MIN } else { ChannelRow::decode(value)?.last_time_ms },
+            id,
+            channel_type,
+        )?;
         Ok(true)
     })
 }
@@ -180,7 +205,9 @@ fn list_all(
             if is_excluded(id) { excluded += 1 } else { has_match = true }
         }
         demo_count += excluded;
-        order.extend(has_match.then(|| (Reverse(with_messages.newest_ms().max(db.last_message_ms(*bucket))), bucket.index())));
+        order.extend(
+            has_match.then(|| (Reverse(with_messages.newest_ms().max(db.last_message_ms(*bucket))), bucket.index())),
+        );
     }
     order.sort_unstable();
     for (Reverse(newest_ms), bucket) in order {
@@ -189,13 +216,19 @@ fn list_all(
             break;
         }
         scan_logs(db, request, &BucketRange(bucket..=bucket), |time_ms, id, channel_type| {
-            if time_ms == i64::MIN || is_excluded(id) { Ok(()) } else { page.consider(time_ms, id, channel_type, || Ok(true)) }
+            if time_ms == i64::MIN || is_excluded(id) {
+                Ok(())
+            } else {
+                page.consider(time_ms, id, channel_type, || Ok(true))
+            }
         })?;
     }
     // Adds channels that were created, but have no messages.
     let mut cutoff_ms = page.cutoff_ms();
     for (_, (with_messages, with_settings)) in &cached {
-        for (id, channel_type, time_ms) in with_settings.creation_times().filter(|(_, channel_type, _)| matches_type(*channel_type)) {
+        for (id, channel_type, time_ms) in
+            with_settings.creation_times().filter(|(_, channel_type, _)| matches_type(*channel_type))
+        {
             let is_unlisted = || !with_messages.contains(id, channel_type);
             if is_excluded(id) {
                 demo_count += u64::from(is_unlisted());
@@ -224,7 +257,11 @@ fn encode_cursor((Reverse(time_ms), id, channel_type): &SortKey) -> Vec<u8> {
 fn decode_cursor(bytes: &[u8]) -> Option<SortKey> {
     let (time_ms, rest) = bytes.split_first_chunk()?;
     let (channel_type, id) = rest.split_first_chunk()?;
-    Some((Reverse(i64::from_be_bytes(*time_ms)), String::from_utf8_lossy(id).into_owned(), u32::from_be_bytes(*channel_type)))
+    Some((
+        Reverse(i64::from_be_bytes(*time_ms)),
+        String::from_utf8_lossy(id).into_owned(),
+        u32::from_be_bytes(*channel_type),
+    ))
 }
 
 #[cfg(test)]
@@ -241,8 +278,10 @@ mod tests {
 
     /// Stores a message in a group.
     fn put_message(batch: &mut Batch, id: &str, last_time_ms: i64) {
-        let (bucket, row) =
-            (Bucket::for_key(id), ChannelRow { channel_number: 1, first_seq: 1, last_seq: 1, last_time_ms, ..ChannelRow::default() });
+        let (bucket, row) = (
+            Bucket::for_key(id),
+            ChannelRow { channel_number: 1, first_seq: 1, last_seq: 1, last_time_ms, ..ChannelRow::default() },
+        );
         batch.put(Cf::Chan, store_keys::chan(bucket, 2, id.as_bytes()), row.encode());
         batch.mark_list_changed(ListKind::ChannelLogs, bucket);
         batch.record_message_time(bucket, last_time_ms);
@@ -250,7 +289,11 @@ mod tests {
 
     fn put_channel_info(batch: &mut Batch, id: &str, created_at_ms: i64) {
         let key = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.into(), sub: 2 };
-        batch.put(Cf::Meta, keys::row(&key).unwrap(), pb::ChannelInfoRow { created_at_ms, ..Default::default() }.encode_to_vec());
+        batch.put(
+            Cf::Meta,
+            keys::row(&key).unwrap(),
+            pb::ChannelInfoRow { created_at_ms, ..Default::default() }.encode_to_vec(),
+        );
         batch.mark_list_changed(ListKind::ChannelSettings, Bucket::for_key(id));
     }
 
@@ -263,9 +306,14 @@ mod tests {
         let list_ids = |prefix: &str, scan_limit| {
             let request = pb::ChannelsRequest { prefix: prefix.into(), ..Default::default() };
             let found = list_with_prefix(&db, &request, &BucketRange(0..=BUCKETS - 1), 2, scan_limit);
-            found.map(|reply| reply.channels.into_iter().map(|channel| channel.id).collect::<Vec<_>>()).map_err(|refusal| refusal.code)
+            found
+                .map(|reply| reply.channels.into_iter().map(|channel| channel.id).collect::<Vec<_>>())
+                .map_err(|refusal| refusal.code)
         };
-        assert_eq!((list_ids("g", 20), list_ids("g", 19)), (Ok(vec!["g19".into(), "g18".into()]), Err(pb::Code::TooLarge)));
+        assert_eq!(
+            (list_ids("g", 20), list_ids("g", 19)),
+            (Ok(vec!["g19".into(), "g18".into()]), Err(pb::Code::TooLarge))
+        );
         assert_eq!(list_ids("g0", 10), Ok(vec!["g09".into(), "g08".into()]), "others do not count");
         let (ann, ben) = (demo::make_id("ann", "0123456789ab"), demo::make_id("ben", "0123456789ab"));
         assert!(
@@ -279,7 +327,12 @@ mod tests {
     /// All channels from all pages, and the number of demo channels that were left out.
     fn collect_pages(db: &DataDb, age_cache: &AgeCache, limit: u32) -> (Vec<String>, u64) {
         let mut ids = Vec::new();
-        let mut request = pb::ChannelsRequest { limit, through: Some(u32::from(BUCKETS) - 1), without_demo: true, ..Default::default() };
+        let mut request = pb::ChannelsRequest {
+            limit,
+            through: Some(u32::from(BUCKETS) - 1),
+            without_demo: true,
+            ..Default::default()
+        };
         loop {
             let reply = list_by_activity(db, age_cache, &request).unwrap();
             assert!(!reply.channels.is_empty(), "no page is empty");
@@ -326,7 +379,8 @@ mod tests {
             let mut batch = Batch::new();
             (0..count).for_each(|n| put_message(&mut batch, &format!("group{n}"), n));
             db.write(&batch).unwrap();
-            let (age_cache, request) = (AgeCache::default(), pb::ChannelsRequest { limit: 20, through: Some(1023), ..Default::default() });
+            let (age_cache, request) =
+                (AgeCache::default(), pb::ChannelsRequest { limit: 20, through: Some(1023), ..Default::default() });
             for _ in 0..3 {
                 let started = std::time::Instant::now();
                 let found = list_by_activity(&db, &age_cache, &request).map(|reply| reply.channels.len());

@@ -1,5 +1,5 @@
-//! Lists channels by the time of their oldest message, the newest first. This time is stored in the channel's row, so only the channel rows are read,
-//! each once.
+//! Lists channels by the time of their oldest message, the newest first. This time is stored in the channel's row, so
+//! only the channel rows are read, each once.
 
 use std::collections::BTreeMap;
 
@@ -36,7 +36,9 @@ pub(super) fn list_channels(
         timeout: LIST_PAGE_TIMEOUT,
     };
     layout.scan(db, buckets, &request.prefix, &request.prefix, |_, key, value| {
-        let split = key.split_first().and_then(|(channel_type, id)| Some((u32::from(*channel_type), std::str::from_utf8(id).ok()?)));
+        let split = key
+            .split_first()
+            .and_then(|(channel_type, id)| Some((u32::from(*channel_type), std::str::from_utf8(id).ok()?)));
         let (channel_type, id) = split.ok_or(StoreError::Malformed { what: "key of a channel" })?;
         if ![0, channel_type].contains(&request.r#type) {
             return Ok(false);
@@ -64,8 +66,16 @@ pub(super) fn list_channels(
         }
         Ok(true)
     })?;
-    let channels = selected.into_keys().rev().map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type }).collect();
-    Ok(pb::ChannelsReply { channels, next: vec![1; usize::from(has_more)], sorted: true, partial: false, total: Some(total), of_demo: 0 })
+    let channels =
+        selected.into_keys().rev().map(|(_, id, channel_type)| pb::ChannelRef { id, r#type: channel_type }).collect();
+    Ok(pb::ChannelsReply {
+        channels,
+        next: vec![1; usize::from(has_more)],
+        sorted: true,
+        partial: false,
+        total: Some(total),
+        of_demo: 0,
+    })
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Lists channels by id, with a time limit.
 //!
-//! A filter may match only a few of very many channels, in any bucket. So the buckets are searched in batches. If the time limit is reached, the page
-//! contains only channels of the buckets searched so far. The following pages first finish these buckets, and then continue with the remaining
-//! buckets. So every channel appears exactly once.
+//! A filter may match only a few of very many channels, in any bucket. So the buckets are searched in batches. If the
+//! time limit is reached, the page contains only channels of the buckets searched so far. The following pages first
+//! finish these buckets, and then continue with the remaining buckets. So every channel appears exactly once.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,8 @@ use crate::shard::keys;
 
 /// Number of buckets that are read between two checks of the time.
 const BUCKETS_PER_BATCH: u16 = 16;
-/// First byte of a page cursor that includes a range of buckets. Other cursors begin with a channel type, which is never 0.
+/// First byte of a page cursor that includes a range of buckets. Other cursors begin with a channel type, which is
+/// never 0.
 const RANGE_CURSOR_TAG: u8 = 0;
 
 /// Sorted channels, without duplicates.
@@ -53,10 +54,13 @@ fn list_with_timeout(
     let next = match last.filter(|_| page.first_excluded.is_some()) {
         Some(sort_key) if partial => encode_range_cursor(*bucket_range.start(), *bucket_range.end(), Some(sort_key)),
         Some(sort_key) => encode_cursor(sort_key),
-        None if bucket_range.end() < all_buckets.0.end() => encode_range_cursor(bucket_range.end() + 1, *all_buckets.0.end(), None),
+        None if bucket_range.end() < all_buckets.0.end() => {
+            encode_range_cursor(bucket_range.end() + 1, *all_buckets.0.end(), None)
+        }
         None => Vec::new(),
     };
-    let channels = page.selected.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
+    let channels =
+        page.selected.into_iter().map(|((_, channel_type), id)| pb::ChannelRef { id, r#type: channel_type }).collect();
     Ok(pb::ChannelsReply { channels, next, sorted: true, partial, total: None, of_demo: 0 })
 }
 
@@ -87,10 +91,13 @@ fn scan_buckets(
                     .ok_or_else(malformed)?,
             };
             if request.r#type != 0 && request.r#type != channel_type {
-                // In row kinds 0 and 1 (see `ROW_KINDS`) the key begins with the channel type, so the other rows of this type can be skipped.
+                // In row kinds 0 and 1 (see `ROW_KINDS`) the key begins with the channel type, so the other rows of
+                // this type can be skipped.
                 return Ok(row_kind == 2);
             }
-            page.consider(id, channel_type, id.len(), || Ok(decode_unique_channel(db, bucket, row_kind, key)?.map(|(_, id)| id)))
+            page.consider(id, channel_type, id.len(), || {
+                Ok(decode_unique_channel(db, bucket, row_kind, key)?.map(|(_, id)| id))
+            })
         })?;
     }
     Ok(())
@@ -98,12 +105,16 @@ fn scan_buckets(
 
 /// Decodes a page cursor: the buckets to search, and the name after which the page begins.
 fn decode_cursor(cursor: &[u8], all_buckets: &BucketRange) -> Result<(BucketRange, Option<IdKey>), Refusal> {
-    let decode_key =
-        |bytes: &[u8]| bytes.split_first().map(|(channel_type, id)| (String::from_utf8_lossy(id).into_owned(), u32::from(*channel_type)));
+    let decode_key = |bytes: &[u8]| {
+        bytes
+            .split_first()
+            .map(|(channel_type, id)| (String::from_utf8_lossy(id).into_owned(), u32::from(*channel_type)))
+    };
     let Some(range_bytes) = cursor.strip_prefix(&[RANGE_CURSOR_TAG]) else {
         return Ok((BucketRange(all_buckets.0.clone()), decode_key(cursor)));
     };
-    let (&[a, b, c, d], after) = range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("after is no place"))?;
+    let (&[a, b, c, d], after) =
+        range_bytes.split_first_chunk().ok_or_else(|| Refusal::rejected("after is no place"))?;
     let bucket = |high, low| Ok::<_, Refusal>(parse_bucket(u16::from_be_bytes([high, low]).into())?.index());
     Ok((BucketRange(bucket(a, b)?..=bucket(c, d)?), decode_key(after)))
 }
@@ -113,7 +124,8 @@ fn encode_cursor((id, channel_type): &IdKey) -> Vec<u8> {
 }
 
 fn encode_range_cursor(first: u16, last: u16, after: Option<&IdKey>) -> Vec<u8> {
-    [&[RANGE_CURSOR_TAG][..], &first.to_be_bytes(), &last.to_be_bytes(), &after.map(encode_cursor).unwrap_or_default()].concat()
+    [&[RANGE_CURSOR_TAG][..], &first.to_be_bytes(), &last.to_be_bytes(), &after.map(encode_cursor).unwrap_or_default()]
+        .concat()
 }
 
 #[cfg(test)]
@@ -124,13 +136,22 @@ mod tests {
     use super::*;
 
     /// All channels from all pages, and the number of pages that were partial.
-    fn collect_pages(db: &DataDb, mut request: pb::ChannelsRequest, limit: usize, timeout: Duration) -> (Vec<String>, usize) {
+    fn collect_pages(
+        db: &DataDb,
+        mut request: pb::ChannelsRequest,
+        limit: usize,
+        timeout: Duration,
+    ) -> (Vec<String>, usize) {
         let all_buckets = BucketRange(0..=BUCKETS - 1);
         let mut found = Vec::new();
         let mut partial_pages = 0;
         loop {
             let reply = list_with_timeout(db, &request, &all_buckets, limit, timeout).unwrap();
-            assert!(reply.sorted && reply.channels.is_sorted_by_key(|channel| channel.id.clone()) && reply.channels.len() <= limit);
+            assert!(
+                reply.sorted
+                    && reply.channels.is_sorted_by_key(|channel| channel.id.clone())
+                    && reply.channels.len() <= limit
+            );
             found.extend(reply.channels.into_iter().map(|channel| channel.id));
             partial_pages += usize::from(reply.partial);
             if reply.next.is_empty() {
@@ -147,14 +168,22 @@ mod tests {
         let mut batch = Batch::new();
         for n in 0..1_000 {
             // One channel in ten has the requested type.
-            let key = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: format!("g{n:03}"), sub: if n % 10 == 0 { 3 } else { 2 } };
+            let key = pb::RowKey {
+                table: pb::Table::ChannelInfo.into(),
+                id: format!("g{n:03}"),
+                sub: if n % 10 == 0 { 3 } else { 2 },
+            };
             batch.put(Cf::Meta, keys::row(&key).unwrap(), Vec::new());
         }
         db.write(&batch).unwrap();
         let request = pb::ChannelsRequest { r#type: 3, prefix: "g".into(), ..Default::default() };
         let expected: Vec<String> = (0..1_000).step_by(10).map(|n| format!("g{n:03}")).collect();
         for limit in [9, 1_000] {
-            assert_eq!(collect_pages(&db, request.clone(), limit, Duration::MAX), (expected.clone(), 0), "pages of {limit}");
+            assert_eq!(
+                collect_pages(&db, request.clone(), limit, Duration::MAX),
+                (expected.clone(), 0),
+                "pages of {limit}"
+            );
             let (mut found, partial_pages) = collect_pages(&db, request.clone(), limit, Duration::ZERO);
             found.sort_unstable();
             assert_eq!(found, expected, "pages of {limit}");

@@ -1,4 +1,5 @@
-//! Lists channels that an import has claimed. An import needs this list if it has lost its own records. Reads all channel rows.
+//! Lists channels that an import has claimed. An import needs this list if it has lost its own records. Reads all
+//! channel rows.
 
 use std::time::Instant;
 
@@ -11,7 +12,12 @@ use crate::error::Refusal;
 use crate::limits::LIST_PAGE_TIMEOUT;
 
 /// Lists the claimed channels of `bucket` and all later buckets. Ends early after [`LIST_PAGE_TIMEOUT`].
-pub(super) fn list_claimed(db: &DataDb, request: &pb::ChannelsRequest, bucket: Bucket, limit: usize) -> Result<pb::ChannelsReply, Refusal> {
+pub(super) fn list_claimed(
+    db: &DataDb,
+    request: &pb::ChannelsRequest,
+    bucket: Bucket,
+    limit: usize,
+) -> Result<pb::ChannelsReply, Refusal> {
     let bucket_prefix = bucket.index().to_be_bytes();
     let from = if request.after.is_empty() { bucket_prefix.to_vec() } else { [&request.after[..], &[0]].concat() };
     let mut reply = pb::ChannelsReply::default();

@@ -40,7 +40,10 @@ pub fn list_edited(db: &DataDb, request: &pb::EditedRequest) -> Result<pb::Edite
         Ok(reply.count < request.limit && scanned < ROWS_MAX && records.len() <= RESPONSE_BYTES_MAX)
     };
     let (mut has_capacity, mut has_more) = (true, false);
-    let (from, to) = (idx_edited(bucket, channel_number, request.after_ms.saturating_add(1)), idx_edited(bucket, channel_number, i64::MAX));
+    let (from, to) = (
+        idx_edited(bucket, channel_number, request.after_ms.saturating_add(1)),
+        idx_edited(bucket, channel_number, i64::MAX),
+    );
     db.scan(Cf::Idx, &from, &to, Direction::Forward, |key, value| {
         if !has_capacity {
             has_more = true;

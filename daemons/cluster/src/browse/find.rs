@@ -17,7 +17,8 @@ pub fn find_messages(db: &DataDb, request: &pb::FindRequest) -> Result<pb::FindR
     Ok(find_with_limit(db, request, LOOKUP_ROWS_MAX)?.unwrap_or_default())
 }
 
-/// Like [`find_messages()`], but compares fewer than [`QUICK_LOOKUP_ROWS_MAX`] messages. Returns `None` if that is not enough. Then [`find_messages()`] must be used.
+/// Like [`find_messages()`], but compares fewer than [`QUICK_LOOKUP_ROWS_MAX`] messages. Returns `None` if that is not
+/// enough. Then [`find_messages()`] must be used.
 pub fn try_find_quickly(db: &DataDb, request: &pb::FindRequest) -> Result<Option<pb::FindReply>, Refusal> {
     find_with_limit(db, request, QUICK_LOOKUP_ROWS_MAX)
 }
@@ -37,7 +38,11 @@ pub fn channel_bytes(db: &DataDb, channel_ref: &pb::ChannelRef) -> Result<u64, R
     Ok(total)
 }
 
-fn find_with_limit(db: &DataDb, request: &pb::FindRequest, scan_limit: usize) -> Result<Option<pb::FindReply>, Refusal> {
+fn find_with_limit(
+    db: &DataDb,
+    request: &pb::FindRequest,
+    scan_limit: usize,
+) -> Result<Option<pb::FindReply>, Refusal> {
     let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
     let pb::FindRequest { seqs, message_ids, client_msg_nos, ranges, .. } = request;
     let key_count = len_u32(seqs.len() + message_ids.len() + client_msg_nos.len() + ranges.len());
@@ -49,7 +54,8 @@ fn find_with_limit(db: &DataDb, request: &pb::FindRequest, scan_limit: usize) ->
     };
     let (log, mut builder) = (MessageLog { db, bucket, row }, ReplyBuilder::default());
     if !ranges.is_empty() {
-        let found = log.find_in_ranges(ranges.iter().map(|range| range.first..=range.last).collect(), LOOKUP_ROWS_MAX)?;
+        let found =
+            log.find_in_ranges(ranges.iter().map(|range| range.first..=range.last).collect(), LOOKUP_ROWS_MAX)?;
         let ids = found.into_iter().map(|(id, _)| id).collect();
         return Ok(Some(pb::FindReply { ids, done: key_count, ..pb::FindReply::default() }));
     }
@@ -59,7 +65,8 @@ fn find_with_limit(db: &DataDb, request: &pb::FindRequest, scan_limit: usize) ->
         if scan_limit < LOOKUP_ROWS_MAX && (lookup.is_truncated || lookup.keys_searched < message_ids.len()) {
             return Ok(None);
         }
-        is_full = builder.add(&log, message_ids.iter().take(lookup.keys_searched).map(|id| lookup.found.get(id).copied()))?;
+        is_full =
+            builder.add(&log, message_ids.iter().take(lookup.keys_searched).map(|id| lookup.found.get(id).copied()))?;
         is_full |= lookup.keys_searched < message_ids.len();
     }
     if !is_full && !client_msg_nos.is_empty() {
@@ -67,7 +74,8 @@ fn find_with_limit(db: &DataDb, request: &pb::FindRequest, scan_limit: usize) ->
         if scan_limit < LOOKUP_ROWS_MAX && lookup.is_truncated {
             return Ok(None);
         }
-        builder.add(&log, client_msg_nos.iter().map(|client_msg_no| lookup.found.get(client_msg_no.as_str()).copied()))?;
+        builder
+            .add(&log, client_msg_nos.iter().map(|client_msg_no| lookup.found.get(client_msg_no.as_str()).copied()))?;
     }
     Ok(Some(builder.build()))
 }
@@ -81,7 +89,8 @@ struct ReplyBuilder {
 }
 
 impl ReplyBuilder {
-    /// Adds the messages with these sequence numbers. `None` in `seqs` stands for a message that was not found. Returns true if the response is full.
+    /// Adds the messages with these sequence numbers. `None` in `seqs` stands for a message that was not found. Returns
+    /// true if the response is full.
     fn add(&mut self, log: &MessageLog<'_>, seqs: impl Iterator<Item = Option<u64>>) -> Result<bool, Refusal> {
         for seq in seqs {
             if let Some((seq, row)) = seq.map(|seq| log.get(seq)).transpose()?.flatten() {

@@ -1,11 +1,11 @@
 //! Finds messages of a channel by id.
 //!
-//! Only messages without a client number have an index row by id. The others are found by a binary search, because ids and sequence numbers both grow
-//! with time. Only messages that were in flight together may be out of order. Ids are compared only with other ids, because the clock may have been
-//! wrong when they were created (`docs/cluster.md` §6).
+//! Only messages without a client number have an index row by id. The others are found by a binary search, because ids
+//! and sequence numbers both grow with time. Only messages that were in flight together may be out of order. Ids are
+//! compared only with other ids, because the clock may have been wrong when they were created (`docs/cluster.md` §6).
 //!
-//! If the clocks of the nodes differed, the ids of a channel are not in order, but those of each node are. So a second search for the missing ids
-//! compares each of them only with ids of the same node.
+//! If the clocks of the nodes differed, the ids of a channel are not in order, but those of each node are. So a second
+//! search for the missing ids compares each of them only with ids of the same node.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -18,8 +18,8 @@ use wk_types::message_ids::node_of;
 use super::message_log::{ID_TIME_SHIFT, MessageLog, id_time_s, malformed_row};
 use crate::channel::rows::decode_location;
 
-/// Largest difference between the ids of two messages that are stored in the wrong order. This happens because an id may be created some time before
-/// it is used, and a message may be delayed while a process restarts.
+/// Largest difference between the ids of two messages that are stored in the wrong order. This happens because an id
+/// may be created some time before it is used, and a message may be delayed while a process restarts.
 const REORDER_WINDOW: i64 = 30_000 << ID_TIME_SHIFT;
 /// Number of messages on each side of the expected position that are read before a longer search.
 const NEARBY_ROWS: u64 = 32;
@@ -44,7 +44,8 @@ pub(super) struct Lookup<K> {
 pub(super) struct IdRanges {
     /// Ranges in ascending order, without overlaps. Each has the number of messages found in it.
     ranges: Vec<(RangeInclusive<i64>, usize)>,
-    /// Number of ranges that the scan has passed. A later message can match one of them only if it was in flight for unusually long.
+    /// Number of ranges that the scan has passed. A later message can match one of them only if it was in flight for
+    /// unusually long.
     passed_count: usize,
     /// Number of passed ranges in which no message was found.
     missing: usize,
@@ -111,8 +112,8 @@ fn read_message_id(row: &[u8]) -> Result<i64, StoreError> {
 }
 
 impl MessageLog<'_> {
-    /// Finds messages by id. Compares at most `scan_limit` messages. First looks near the expected position of each id, then searches for the remaining ids
-    /// in one scan.
+    /// Finds messages by id. Compares at most `scan_limit` messages. First looks near the expected position of each id,
+    /// then searches for the remaining ids in one scan.
     pub(super) fn find_by_ids(&self, ids: &[i64], scan_limit: usize) -> Result<Lookup<i64>, StoreError> {
         let mut lookup = Lookup { found: self.find_indexed(ids)?, keys_searched: ids.len(), is_truncated: false };
         let use_binary_search = ids.len().saturating_mul(BINARY_SEARCH_COST_ROWS) < self.len();
@@ -133,22 +134,32 @@ impl MessageLog<'_> {
             }
         }
         let mut targets = IdRanges::new(rest);
-        lookup.is_truncated =
-            !(self.search_ranges(&mut targets, &mut { scan_limit }, true)? & self.search_ranges_by_node(&mut targets, scan_limit)?);
+        lookup.is_truncated = !(self.search_ranges(&mut targets, &mut { scan_limit }, true)?
+            & self.search_ranges_by_node(&mut targets, scan_limit)?);
         lookup.found.extend(targets.found);
         Ok(lookup)
     }
 
-    /// Finds messages whose ids are in these ranges, and returns ids and sequence numbers. Messages that were in flight for long are not found.
-    pub(super) fn find_in_ranges(&self, ranges: Vec<RangeInclusive<i64>>, scan_limit: usize) -> Result<Vec<(i64, u64)>, StoreError> {
+    /// Finds messages whose ids are in these ranges, and returns ids and sequence numbers. Messages that were in flight
+    /// for long are not found.
+    pub(super) fn find_in_ranges(
+        &self,
+        ranges: Vec<RangeInclusive<i64>>,
+        scan_limit: usize,
+    ) -> Result<Vec<(i64, u64)>, StoreError> {
         let mut targets = IdRanges::new(ranges);
         self.search_ranges(&mut targets, &mut { scan_limit }, false)?;
         self.search_ranges_by_node(&mut targets, scan_limit)?;
         Ok(targets.found)
     }
 
-    /// Like [`Self::find_in_ranges`], but assumes that the clocks of all nodes agreed. Most channels then need no read at all.
-    pub(super) fn find_in_range_quickly(&self, range: RangeInclusive<i64>, scan_limit: usize) -> Result<Vec<(i64, u64)>, StoreError> {
+    /// Like [`Self::find_in_ranges`], but assumes that the clocks of all nodes agreed. Most channels then need no read
+    /// at all.
+    pub(super) fn find_in_range_quickly(
+        &self,
+        range: RangeInclusive<i64>,
+        scan_limit: usize,
+    ) -> Result<Vec<(i64, u64)>, StoreError> {
         if !self.may_contain(*range.end()) {
             return Ok(Vec::new());
         }
@@ -157,7 +168,8 @@ impl MessageLog<'_> {
         Ok(targets.found)
     }
 
-    /// Whether a message with this id may be in the channel, according to the channel's row, if the clocks of all nodes agreed.
+    /// Whether a message with this id may be in the channel, according to the channel's row, if the clocks of all nodes
+    /// agreed.
     pub(super) fn may_contain(&self, id: i64) -> bool {
         // A message is stored after its id was created. A clock that was set back can only make ids too new.
         self.row.last_message_id >= id.saturating_sub(REORDER_WINDOW)
@@ -175,13 +187,17 @@ impl MessageLog<'_> {
         let mut found = HashMap::new();
         for (id, value) in ids.iter().zip(self.db.multi_get(Cf::Idx, &index_keys)?) {
             let location = value.map(|value| decode_location(&value)).transpose()?;
-            found.extend(location.filter(|(channel_number, _)| *channel_number == self.row.channel_number).map(|(_, seq)| (*id, seq)));
+            found.extend(
+                location
+                    .filter(|(channel_number, _)| *channel_number == self.row.channel_number)
+                    .map(|(_, seq)| (*id, seq)),
+            );
         }
         Ok(found)
     }
 
-    /// Expected sequence number of an id. Messages from this position on have the same or a larger id, except for messages that were in flight
-    /// together.
+    /// Expected sequence number of an id. Messages from this position on have the same or a larger id, except for
+    /// messages that were in flight together.
     fn expected_seq(&self, id: i64) -> Result<u64, StoreError> {
         if self.row.last_message_id < id.saturating_sub(REORDER_WINDOW) {
             return Ok(self.row.last_seq + 1);
@@ -192,8 +208,9 @@ impl MessageLog<'_> {
         self.partition_point(|row| Ok(read_message_id(row)? >= id))
     }
 
-    /// Like [`Self::expected_seq`], but compares only ids of one node, so it has to read past the messages of the others. It begins at the end of the log
-    /// with growing steps, so that a recent message is found even if its node rarely writes to the channel.
+    /// Like [`Self::expected_seq`], but compares only ids of one node, so it has to read past the messages of the
+    /// others. It begins at the end of the log with growing steps, so that a recent message is found even if its node
+    /// rarely writes to the channel.
     fn expected_seq_for_node(&self, id: i64, node: NodeId, budget: &mut usize) -> Result<u64, StoreError> {
         let (mut low, mut high, mut step) = (self.row.first_seq, self.row.last_seq + 1, NEARBY_ROWS);
         while low < high && *budget > 0 {
@@ -233,15 +250,25 @@ impl MessageLog<'_> {
         result.map(|()| found)
     }
 
-    /// Searches the parts of the log where the wanted ids are expected. If `include_delayed` is set, a second scan looks for the ids that are still missing,
-    /// because a message may have been in flight for hours. Returns false if no rows are `budget`.
-    fn search_ranges(&self, targets: &mut IdRanges, budget: &mut usize, include_delayed: bool) -> Result<bool, StoreError> {
+    /// Searches the parts of the log where the wanted ids are expected. If `include_delayed` is set, a second scan
+    /// looks for the ids that are still missing, because a message may have been in flight for hours. Returns false if
+    /// no rows are `budget`.
+    fn search_ranges(
+        &self,
+        targets: &mut IdRanges,
+        budget: &mut usize,
+        include_delayed: bool,
+    ) -> Result<bool, StoreError> {
         let mut from = self.row.first_seq;
         while let Some(next) = targets.next_id() {
             let earliest = next.saturating_sub(REORDER_WINDOW);
-            from = from
-                .max(targets.node.map_or_else(|| self.expected_seq(earliest), |node| self.expected_seq_for_node(earliest, node, budget))?);
-            let is_near = |targets: &IdRanges, id| targets.next_id().is_some_and(|next| next.saturating_sub(REORDER_WINDOW) <= id);
+            from = from.max(targets.node.map_or_else(
+                || self.expected_seq(earliest),
+                |node| self.expected_seq_for_node(earliest, node, budget),
+            )?);
+            let is_near = |targets: &IdRanges, id| {
+                targets.next_id().is_some_and(|next| next.saturating_sub(REORDER_WINDOW) <= id)
+            };
             let Some(last) = self.match_while(targets, from, budget, is_near)? else { break };
             from = last + 1;
         }
@@ -251,7 +278,8 @@ impl MessageLog<'_> {
         Ok(*budget > 0)
     }
 
-    /// Searches again for the ranges in which no message was found, among the ids of their nodes. Returns false if the limit of `budget` was reached.
+    /// Searches again for the ranges in which no message was found, among the ids of their nodes. Returns false if the
+    /// limit of `budget` was reached.
     fn search_ranges_by_node(&self, targets: &mut IdRanges, mut budget: usize) -> Result<bool, StoreError> {
         for mut node_targets in targets.missing_by_node() {
             self.search_ranges(&mut node_targets, &mut budget, false)?;
@@ -260,7 +288,8 @@ impl MessageLog<'_> {
         Ok(budget > 0)
     }
 
-    /// Compares messages from `from` on, while `should_continue` returns true. Returns the last sequence number. `None`: there was no message.
+    /// Compares messages from `from` on, while `should_continue` returns true. Returns the last sequence number.
+    /// `None`: there was no message.
     fn match_while(
         &self,
         targets: &mut IdRanges,
@@ -279,8 +308,14 @@ impl MessageLog<'_> {
         Ok(last)
     }
 
-    /// Passes id and sequence number of the messages from `from` on to `on_id`, while it returns true and `budget` is not 0.
-    fn scan_ids(&self, from: u64, budget: &mut usize, mut on_id: impl FnMut(i64, u64) -> bool) -> Result<(), StoreError> {
+    /// Passes id and sequence number of the messages from `from` on to `on_id`, while it returns true and `budget` is
+    /// not 0.
+    fn scan_ids(
+        &self,
+        from: u64,
+        budget: &mut usize,
+        mut on_id: impl FnMut(i64, u64) -> bool,
+    ) -> Result<(), StoreError> {
         let mut result = Ok(());
         if *budget > 0 {
             self.scan(from, Direction::Forward, |seq, row| {

@@ -11,7 +11,8 @@ use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX};
 use crate::shard::keys::{self, ListKeys};
 
-/// Number of kinds of rows in which a channel can appear. Kind 0 is the row of its log, 1 its subscriber count, and 2 its settings.
+/// Number of kinds of rows in which a channel can appear. Kind 0 is the row of its log, 1 its subscriber count, and 2
+/// its settings.
 pub(super) const ROW_KINDS: u8 = 3;
 
 /// Channel type and id.
@@ -37,11 +38,16 @@ pub fn list_channels(db: &DataDb, request: &pb::ChannelsRequest) -> Result<pb::C
     let mut reply = pb::ChannelsReply::default();
     for row_kind in first_row_kind..ROW_KINDS {
         let (cf, prefix) = row_kind_prefix(bucket, row_kind);
-        let from = after.take().filter(|key| key.starts_with(&prefix)).map_or_else(|| prefix.clone(), |key| [&key[..], &[0]].concat());
+        let from = after
+            .take()
+            .filter(|key| key.starts_with(&prefix))
+            .map_or_else(|| prefix.clone(), |key| [&key[..], &[0]].concat());
         let mut result = Ok(());
         db.scan(cf, &from, &store_keys::prefix_end(&prefix), Direction::Forward, |key, _| {
             match decode_unique_channel(db, bucket, row_kind, key.get(prefix.len()..).unwrap_or_default()) {
-                Ok(Some((channel_type, id))) => reply.channels.push(pb::ChannelRef { id, r#type: u32::from(channel_type) }),
+                Ok(Some((channel_type, id))) => {
+                    reply.channels.push(pb::ChannelRef { id, r#type: u32::from(channel_type) })
+                }
                 Ok(None) => {}
                 Err(refusal) => result = Err(refusal),
             }
@@ -67,22 +73,33 @@ pub(super) fn row_kind_prefix(bucket: Bucket, row_kind: u8) -> (Cf, Vec<u8>) {
     }
 }
 
-/// Returns the channel of a key. `key`: the key without its prefix. `None`: the key is a duplicate, because the channel also appears in an earlier
-/// kind of row, or because this is the command log of a channel that also has a normal log.
-pub(super) fn decode_unique_channel(db: &DataDb, bucket: Bucket, row_kind: u8, key: &[u8]) -> Result<Option<TypeAndId>, Refusal> {
+/// Returns the channel of a key. `key`: the key without its prefix. `None`: the key is a duplicate, because the channel
+/// also appears in an earlier kind of row, or because this is the command log of a channel that also has a normal log.
+pub(super) fn decode_unique_channel(
+    db: &DataDb,
+    bucket: Bucket,
+    row_kind: u8,
+    key: &[u8],
+) -> Result<Option<TypeAndId>, Refusal> {
     let malformed = || StoreError::Malformed { what: "key of a channel" };
     let found = match row_kind {
         0 => key.split_first().map(|(channel_type, id)| (*channel_type, id)),
         1 => key.split_first().and_then(|(channel_type, id)| Some((*channel_type, id.get(2..)?))),
         _ => keys::decode_row_key(key).and_then(|(id, sub_id)| Some((u8::try_from(sub_id).ok()?, id.as_bytes()))),
     };
-    let (channel_type, id) =
-        found.and_then(|(channel_type, id)| Some((channel_type, std::str::from_utf8(id).ok()?))).ok_or_else(malformed)?;
-    let has_log = |id: &str| db.get(Cf::Chan, store_keys::chan(bucket, channel_type, id.as_bytes())).map(|row| row.is_some());
+    let (channel_type, id) = found
+        .and_then(|(channel_type, id)| Some((channel_type, std::str::from_utf8(id).ok()?)))
+        .ok_or_else(malformed)?;
+    let has_log =
+        |id: &str| db.get(Cf::Chan, store_keys::chan(bucket, channel_type, id.as_bytes())).map(|row| row.is_some());
     let base = base_id(id);
     let is_duplicate = match row_kind {
         0 => base != id && has_log(base)?,
-        _ => has_log(base)? || has_log(&format!("{base}{CMD_SUFFIX}"))? || row_kind == 2 && has_subscribers(db, channel_type, base)?,
+        _ => {
+            has_log(base)?
+                || has_log(&format!("{base}{CMD_SUFFIX}"))?
+                || row_kind == 2 && has_subscribers(db, channel_type, base)?
+        }
     };
     Ok((!is_duplicate && !base.is_empty()).then(|| (channel_type, base.to_owned())))
 }

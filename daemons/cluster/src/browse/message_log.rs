@@ -11,8 +11,8 @@ use crate::channel::tombstones;
 use crate::ids::EPOCH_MS;
 use crate::limits::SAME_MSG_NO_MAX;
 
-/// Maximum amount by which the timestamp of a message may be earlier than that of the previous message. This happens with messages imported from the
-/// original server, which assigned timestamps before sequence numbers. Unit: s.
+/// Maximum amount by which the timestamp of a message may be earlier than that of the previous message. This happens
+/// with messages imported from the original server, which assigned timestamps before sequence numbers. Unit: s.
 const TIME_REGRESSION_MAX_S: i64 = 60;
 
 /// Number of low bits in a message id that are not part of its time.
@@ -40,7 +40,12 @@ pub(crate) fn decode_message(row: &[u8]) -> Result<(i64, Message<'_>), StoreErro
 
 impl MessageLog<'_> {
     /// Passes messages from `from` on in one direction to `on_row`, until it returns false.
-    pub(crate) fn scan(&self, from: u64, direction: Direction, mut on_row: impl FnMut(u64, &[u8]) -> bool) -> Result<(), StoreError> {
+    pub(crate) fn scan(
+        &self,
+        from: u64,
+        direction: Direction,
+        mut on_row: impl FnMut(u64, &[u8]) -> bool,
+    ) -> Result<(), StoreError> {
         let (first, last) = match direction {
             Direction::Forward => (from.max(self.row.first_seq), self.row.last_seq),
             Direction::Backward => (self.row.first_seq, from.min(self.row.last_seq)),
@@ -57,26 +62,35 @@ impl MessageLog<'_> {
     /// Message with a sequence number.
     pub(crate) fn get(&self, seq: u64) -> Result<Option<SeqRow>, StoreError> {
         let is_retained = (self.row.first_seq..=self.row.last_seq).contains(&seq);
-        let row =
-            if is_retained { self.db.get(Cf::Msg, keys::msg(self.bucket, ChannelNumber(self.row.channel_number), seq))? } else { None };
+        let row = if is_retained {
+            self.db.get(Cf::Msg, keys::msg(self.bucket, ChannelNumber(self.row.channel_number), seq))?
+        } else {
+            None
+        };
         Ok(row.map(|row| (seq, row)))
     }
 
-    /// Smallest sequence number that was stored at `time_s` or later. If there is none, returns the last sequence number plus one. If the clock was
-    /// set back by more than [`TIME_REGRESSION_MAX_S`], several positions are possible, and one of them is returned.
+    /// Smallest sequence number that was stored at `time_s` or later. If there is none, returns the last sequence
+    /// number plus one. If the clock was set back by more than [`TIME_REGRESSION_MAX_S`], several positions are
+    /// possible, and one of them is returned.
     pub(crate) fn first_seq_since(&self, time_s: i64) -> Result<u64, StoreError> {
         let approx_seq = self.approx_seq_at(time_s.saturating_sub(TIME_REGRESSION_MAX_S))?;
-        Ok(self.find_by_time(approx_seq, Direction::Forward, |stored_s| stored_s >= time_s)?.unwrap_or(self.row.last_seq + 1))
+        Ok(self
+            .find_by_time(approx_seq, Direction::Forward, |stored_s| stored_s >= time_s)?
+            .unwrap_or(self.row.last_seq + 1))
     }
 
-    /// One more than the largest sequence number that was stored before `time_s`. If there is none, returns the first sequence number. As with
-    /// [`Self::first_seq_since`], the result is ambiguous if the clock was set back by more than [`TIME_REGRESSION_MAX_S`].
+    /// One more than the largest sequence number that was stored before `time_s`. If there is none, returns the first
+    /// sequence number. As with [`Self::first_seq_since`], the result is ambiguous if the clock was set back by more
+    /// than [`TIME_REGRESSION_MAX_S`].
     pub(crate) fn end_seq_before(&self, time_s: i64) -> Result<u64, StoreError> {
         if self.row.last_time_ms.div_euclid(1000) < time_s {
             return Ok(self.row.last_seq + 1);
         }
         let approx_seq = self.approx_seq_at(time_s.saturating_add(TIME_REGRESSION_MAX_S))?.saturating_sub(1);
-        Ok(self.find_by_time(approx_seq, Direction::Backward, |stored_s| stored_s < time_s)?.map_or(self.row.first_seq, |seq| seq + 1))
+        Ok(self
+            .find_by_time(approx_seq, Direction::Backward, |stored_s| stored_s < time_s)?
+            .map_or(self.row.first_seq, |seq| seq + 1))
     }
 
     /// Position between messages from before `time_s` and later ones, found by a binary search.
@@ -88,7 +102,12 @@ impl MessageLog<'_> {
     }
 
     /// First message from `from` on, in one direction, whose time matches.
-    fn find_by_time(&self, from: u64, direction: Direction, matches: impl Fn(i64) -> bool) -> Result<Option<u64>, StoreError> {
+    fn find_by_time(
+        &self,
+        from: u64,
+        direction: Direction,
+        matches: impl Fn(i64) -> bool,
+    ) -> Result<Option<u64>, StoreError> {
         let (mut found, mut result) = (None, Ok(()));
         self.scan(from, direction, |seq, row| {
             match decode_row(row) {
@@ -105,9 +124,12 @@ impl MessageLog<'_> {
         Ok(to.saturating_sub(from).saturating_sub(tombstones::count(self.db, self.bucket, &self.row, &(from..to))?))
     }
 
-    /// Binary search for the first sequence number whose message satisfies `is_later`. All messages after it must satisfy `is_later` too. If there is
-    /// none, returns the last sequence number plus one.
-    pub(super) fn partition_point(&self, is_later: impl Fn(&[u8]) -> Result<bool, StoreError>) -> Result<u64, StoreError> {
+    /// Binary search for the first sequence number whose message satisfies `is_later`. All messages after it must
+    /// satisfy `is_later` too. If there is none, returns the last sequence number plus one.
+    pub(super) fn partition_point(
+        &self,
+        is_later: impl Fn(&[u8]) -> Result<bool, StoreError>,
+    ) -> Result<u64, StoreError> {
         let (mut low, mut high) = (self.row.first_seq, self.row.last_seq + 1);
         while low < high {
             let middle = low + (high - low) / 2;
@@ -130,7 +152,8 @@ impl MessageLog<'_> {
         Ok(nearest)
     }
 
-    /// Estimated size of messages in files. Messages that are not flushed yet do not count. `to` is exclusive. Unit: bytes.
+    /// Estimated size of messages in files. Messages that are not flushed yet do not count. `to` is exclusive. Unit:
+    /// bytes.
     pub(crate) fn estimate_bytes(&self, from: u64, to: u64) -> u64 {
         let key = |seq| keys::msg(self.bucket, ChannelNumber(self.row.channel_number), seq);
         self.db.range_bytes(Cf::Msg, &key(from), &key(to))
@@ -188,7 +211,11 @@ mod tests {
         for time_s in 900..3_200 {
             let since = (1..).zip(&times).find(|(_, time)| **time >= time_s).map_or(301, |(seq, _)| seq);
             let until = (1..).zip(&times).filter(|(_, time)| **time < time_s).last().map_or(1, |(seq, _)| seq + 1);
-            assert_eq!((log.first_seq_since(time_s).unwrap(), log.end_seq_before(time_s).unwrap()), (since, until), "{time_s}");
+            assert_eq!(
+                (log.first_seq_since(time_s).unwrap(), log.end_seq_before(time_s).unwrap()),
+                (since, until),
+                "{time_s}"
+            );
         }
     }
 }

@@ -1,5 +1,6 @@
-//! Finds messages by client number. An index finds a message by its sender and client number. If the sender is unknown, each member of the channel is
-//! tried. Messages of other senders are found by reading the log, in one pass for all numbers.
+//! Finds messages by client number. An index finds a message by its sender and client number. If the sender is unknown,
+//! each member of the channel is tried. Messages of other senders are found by reading the log, in one pass for all
+//! numbers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -16,10 +17,12 @@ use crate::shard::read::scan_members;
 
 /// Maximum number of members that are tried as senders. It is lower when many numbers are requested.
 const TRIED_SENDERS_MAX: usize = 1_000;
-/// The search moves backwards through the log in chunks of this many messages. It reads each chunk forwards, which is faster.
+/// The search moves backwards through the log in chunks of this many messages. It reads each chunk forwards, which is
+/// faster.
 const CHUNK_ROWS: u64 = 4_096;
 
-/// Newest messages with these client numbers, of any sender. At most `scan_limit` messages are compared, the newest ones first.
+/// Newest messages with these client numbers, of any sender. At most `scan_limit` messages are compared, the newest
+/// ones first.
 pub(super) fn find_by_client_msg_nos<'a>(
     log: &MessageLog<'_>,
     channel: &pb::ChannelRef,
@@ -34,7 +37,8 @@ pub(super) fn find_by_client_msg_nos<'a>(
         None => list_member_uids(log, channel, LOOKUP_ROWS_MAX / unresolved.len().max(1))?,
     };
     // An index read costs at least as much as a comparison, so it counts against the same limit.
-    lookup.is_truncated = unresolved.len().saturating_mul(senders.len() + 1) >= scan_limit && scan_limit < LOOKUP_ROWS_MAX;
+    lookup.is_truncated =
+        unresolved.len().saturating_mul(senders.len() + 1) >= scan_limit && scan_limit < LOOKUP_ROWS_MAX;
     if lookup.is_truncated {
         return Ok(lookup);
     }
@@ -83,7 +87,9 @@ fn scan_backwards<'a>(
         log.scan(from, Direction::Forward, |seq, row| {
             match decode_message(row) {
                 Ok(_) if seq >= end => return false,
-                Ok((_, message)) => newest.extend(unresolved.get(message.client_msg_no).map(|client_msg_no| (*client_msg_no, seq))),
+                Ok((_, message)) => {
+                    newest.extend(unresolved.get(message.client_msg_no).map(|client_msg_no| (*client_msg_no, seq)))
+                }
                 Err(error) => result = Err(error),
             }
             result.is_ok()

@@ -1,4 +1,5 @@
-//! Compares copies of messages with the stored ones, so that webhooks and resends never carry a text that was edited or deleted.
+//! Compares copies of messages with the stored ones, so that webhooks and resends never carry a text that was edited or
+//! deleted.
 
 use bytes::BytesMut;
 use wk_link::record::{EditInfo, Message, StoredMessage, decode_row};
@@ -62,7 +63,12 @@ fn edit_version(row: &[u8]) -> Result<u32, StoreError> {
 }
 
 /// Newest sequence number that the user has read or written.
-fn read_seq(db: &DataDb, channel: &pb::ChannelRef, (bucket, row): (Bucket, &ChannelRow), uid: &str) -> Result<u32, StoreError> {
+fn read_seq(
+    db: &DataDb,
+    channel: &pb::ChannelRef,
+    (bucket, row): (Bucket, &ChannelRow),
+    uid: &str,
+) -> Result<u32, StoreError> {
     let Ok(key) = crate::shard::keys::conversation(uid, channel) else { return Ok(0) };
     let conversation = db.get(Cf::Meta, key)?.map(|value| ConversationRow::decode(&value)).transpose()?;
     Ok(conversation.map_or(0, |row| row.receipt_seq).max(last_seq_of_sender(db, bucket, row, keys::hash_uid(uid))?))

@@ -1,7 +1,7 @@
 //! Searches the messages of all channels with a filter, the newest first.
 //!
-//! Results are sorted by time of storage, then by channel, then by sequence number. The messages of each channel are already in this order, so the
-//! logs are merged. Each log is read only as far as its messages are needed.
+//! Results are sorted by time of storage, then by channel, then by sequence number. The messages of each channel are
+//! already in this order, so the logs are merged. Each log is read only as far as its messages are needed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -57,7 +57,8 @@ pub fn search_messages(db: &DataDb, request: &pb::SearchRequest) -> Result<pb::S
     if request.message_id != 0 || request.ids.is_some() {
         return search.by_id();
     }
-    let can_use_index = !request.client_msg_no.is_empty() && (request.channel.is_some() || !request.from_uid.is_empty());
+    let can_use_index =
+        !request.client_msg_no.is_empty() && (request.channel.is_some() || !request.from_uid.is_empty());
     if can_use_index { search.by_client_msg_no() } else { search.merge_logs() }
 }
 
@@ -69,13 +70,18 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     /// Passes every log that may have results to `on_log`.
-    fn for_each_log(&self, mut on_log: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<(), Refusal>) -> Result<(), Refusal> {
+    fn for_each_log(
+        &self,
+        mut on_log: impl FnMut(MessageLog<'a>, pb::ChannelRef) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
         let resume_after = self.for_each_log_after(None, |log, channel| on_log(log, channel).map(|()| true))?;
-        resume_after.map_or(Ok(()), |_| Err(Refusal::too_large("there are too many channels to search through all of them: name one")))
+        resume_after.map_or(Ok(()), |_| {
+            Err(Refusal::too_large("there are too many channels to search through all of them: name one"))
+        })
     }
 
-    /// Passes logs to `on_log` while it returns true. Begins after the channel `after`, unless the request names a channel. If the time limit is
-    /// reached, returns the last channel that was searched.
+    /// Passes logs to `on_log` while it returns true. Begins after the channel `after`, unless the request names a
+    /// channel. If the time limit is reached, returns the last channel that was searched.
     fn for_each_log_after(
         &self,
         after: Option<&pb::ChannelRef>,
@@ -84,7 +90,9 @@ impl<'a> Search<'a> {
         let db = self.db;
         if let Some(channel_ref) = &self.request.channel {
             let (bucket, row) = read_channel(db, channel_ref)?;
-            return row.map_or(Ok(true), |row| on_log(MessageLog { db, bucket, row }, channel_ref.clone())).map(|_| None);
+            return row
+                .map_or(Ok(true), |row| on_log(MessageLog { db, bucket, row }, channel_ref.clone()))
+                .map(|_| None);
         }
         let from = after.map(channel_row_key).transpose()?.map_or_else(Vec::new, |(_, key)| [&key[..], &[0]].concat());
         let mut last_searched = None;
@@ -96,10 +104,11 @@ impl<'a> Search<'a> {
                 resume_after = last_searched.take();
                 return false;
             }
-            let should_continue = decode_channel(key, value).map_err(Refusal::from).and_then(|(bucket, row, channel)| {
-                last_searched = Some(channel.clone());
-                on_log(MessageLog { db, bucket, row }, channel)
-            });
+            let should_continue =
+                decode_channel(key, value).map_err(Refusal::from).and_then(|(bucket, row, channel)| {
+                    last_searched = Some(channel.clone());
+                    on_log(MessageLog { db, bucket, row }, channel)
+                });
             should_continue.unwrap_or_else(|refusal| {
                 result = Err(refusal);
                 false
@@ -114,20 +123,25 @@ impl<'a> Search<'a> {
         if self.request.channel.is_some() || !reply.messages.is_empty() || reply.next.is_some() {
             return Ok(reply);
         }
-        // This search is much slower. It gets only the remaining time, so that an unknown id does not make the caller read all messages.
+        // This search is much slower. It gets only the remaining time, so that an unknown id does not make the caller
+        // read all messages.
         Ok(pb::SearchReply { next: None, ..self.by_id_once(false)? })
     }
 
     /// Searches once. `assume_synced_clocks`: a search in all channels assumes that the clocks of all nodes agreed.
     fn by_id_once(&self, assume_synced_clocks: bool) -> Result<pb::SearchReply, Refusal> {
-        let id_range = self.request.ids.unwrap_or(pb::IdRange { first: self.request.message_id, last: self.request.message_id });
-        let (is_single_id, limit) = (id_range.first == id_range.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
+        let id_range =
+            self.request.ids.unwrap_or(pb::IdRange { first: self.request.message_id, last: self.request.message_id });
+        let (is_single_id, limit) =
+            (id_range.first == id_range.last, usize::try_from(self.request.limit).unwrap_or(usize::MAX));
         let (mut found, mut bytes) = (BTreeMap::new(), 0);
         let after = self.request.from.as_ref().and_then(|cursor| cursor.channel.as_ref());
         let resume_after = self.for_each_log_after(after, |log, channel| {
             let range = id_range.first..=id_range.last;
             let hits = match self.request.channel {
-                Some(_) if is_single_id => log.find_by_ids(&[id_range.first], LOOKUP_ROWS_MAX)?.found.into_iter().collect(),
+                Some(_) if is_single_id => {
+                    log.find_by_ids(&[id_range.first], LOOKUP_ROWS_MAX)?.found.into_iter().collect()
+                }
                 None if assume_synced_clocks => log.find_in_range_quickly(range, LOOKUP_ROWS_MAX)?,
                 _ => log.find_in_ranges(vec![range], LOOKUP_ROWS_MAX)?,
             };
@@ -140,7 +154,10 @@ impl<'a> Search<'a> {
             Ok(found.is_empty() || !is_single_id && found.len() < limit && bytes < RESPONSE_BYTES_MAX)
         })?;
         let messages = found.into_values().rev().take(limit).map(|(channel, row)| to_found(channel, &row)).collect();
-        Ok(pb::SearchReply { messages, next: resume_after.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() }) })
+        Ok(pb::SearchReply {
+            messages,
+            next: resume_after.map(|channel| pb::Place { channel: Some(channel), ..pb::Place::default() }),
+        })
     }
 
     /// Finds messages by client number, at most one in each log.
@@ -149,7 +166,12 @@ impl<'a> Search<'a> {
         self.for_each_log(|log, channel| {
             let request = self.request;
             let row = if request.from_uid.is_empty() {
-                let lookup = find_by_client_msg_nos(&log, &channel, std::slice::from_ref(&request.client_msg_no), LOOKUP_ROWS_MAX)?;
+                let lookup = find_by_client_msg_nos(
+                    &log,
+                    &channel,
+                    std::slice::from_ref(&request.client_msg_no),
+                    LOOKUP_ROWS_MAX,
+                )?;
                 lookup.found.into_values().next().map(|seq| log.get(seq)).transpose()?.flatten()
             } else {
                 log.find_by_client_msg_no(&request.from_uid, &request.client_msg_no)?
@@ -184,7 +206,8 @@ impl<'a> Search<'a> {
             if let Some(row) = source.buffer.front() {
                 sources.insert(sort_key(&source.log, row)?, source);
             }
-            let full = reply.messages.len() >= usize::try_from(self.request.limit).unwrap_or(usize::MAX) || bytes > RESPONSE_BYTES_MAX;
+            let full = reply.messages.len() >= usize::try_from(self.request.limit).unwrap_or(usize::MAX)
+                || bytes > RESPONSE_BYTES_MAX;
             if full || scanned == SEARCH_ROWS_MAX || Instant::now() > self.deadline {
                 break;
             }
@@ -205,9 +228,11 @@ impl<'a> Search<'a> {
         let mut sources = BTreeMap::new();
         let mut is_truncated = false;
         let request = self.request;
-        let is_unfiltered = request.from_uid.is_empty() && request.client_msg_no.is_empty() && request.payload.is_empty();
+        let is_unfiltered =
+            request.from_uid.is_empty() && request.client_msg_no.is_empty() && request.payload.is_empty();
         // Without a filter every log yields at least one result, so at most `limit` logs are needed.
-        let sources_max = if is_unfiltered { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { SEARCH_ROWS_MAX };
+        let sources_max =
+            if is_unfiltered { usize::try_from(request.limit).unwrap_or(usize::MAX) } else { SEARCH_ROWS_MAX };
         self.for_each_log(|log, channel| {
             let Some(first) = first_key_after(&log, from, newer)? else { return Ok(()) };
             if sources.len() == sources_max {
@@ -220,7 +245,13 @@ impl<'a> Search<'a> {
             }
             sources.insert(
                 first,
-                MergeSource { log, channel, next_seq: first.seq, buffer: VecDeque::new(), read_ahead_rows: READ_AHEAD_ROWS.0 },
+                MergeSource {
+                    log,
+                    channel,
+                    next_seq: first.seq,
+                    buffer: VecDeque::new(),
+                    read_ahead_rows: READ_AHEAD_ROWS.0,
+                },
             );
             Ok(())
         })?;
@@ -232,7 +263,9 @@ impl<'a> Search<'a> {
         let Some(cursor) = &self.request.from else { return Ok(None) };
         let find_key = |log: MessageLog<'_>| {
             let row = log.get(u64::from(cursor.seq))?;
-            let row = row.filter(|(_, row)| decode_message(row).is_ok_and(|(_, message)| message.message_id == cursor.message_id));
+            let row = row.filter(|(_, row)| {
+                decode_message(row).is_ok_and(|(_, message)| message.message_id == cursor.message_id)
+            });
             row.map(|row| sort_key(&log, &row)).transpose()
         };
         let mut found = None;
@@ -259,7 +292,8 @@ impl<'a> Search<'a> {
         decode_message(row).is_ok_and(|(_, message)| {
             matches(&request.from_uid, message.from_uid)
                 && matches(&request.client_msg_no, message.client_msg_no)
-                && (request.payload.is_empty() || message.payload.windows(request.payload.len()).any(|window| window == request.payload))
+                && (request.payload.is_empty()
+                    || message.payload.windows(request.payload.len()).any(|window| window == request.payload))
         })
     }
 }
@@ -299,7 +333,8 @@ fn first_key_after(log: &MessageLog<'_>, from: Option<SortKey>, newer: bool) -> 
                 from.seq.saturating_sub(1)
             }
         }
-        // If the times are equal, the order of the channels decides: messages of channels after the channel of `from` count as newer.
+        // If the times are equal, the order of the channels decides: messages of channels after the channel of `from`
+        // count as newer.
         Some(from) => {
             let time_s = if channel_key > from.channel { from.time_s } else { from.time_s + 1 };
             if newer { log.first_seq_since(time_s)? } else { log.end_seq_before(time_s)?.saturating_sub(1) }

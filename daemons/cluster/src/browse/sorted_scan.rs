@@ -1,8 +1,8 @@
 //! Lists rows of many buckets, sorted by id and optionally filtered by an id prefix.
 //!
-//! In a bucket, keys begin with a header of fixed size (channel type or length of the id), and are then sorted by id. For each header, the search
-//! seeks to the first wanted id and stops at the first id that is not needed. So the cost is one seek per bucket and header, and does not grow with
-//! the number of rows.
+//! In a bucket, keys begin with a header of fixed size (channel type or length of the id), and are then sorted by id.
+//! For each header, the search seeks to the first wanted id and stops at the first id that is not needed. So the cost
+//! is one seek per bucket and header, and does not grow with the number of rows.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -32,7 +32,12 @@ impl BucketRange {
     }
 }
 
-pub(super) fn list_rows(db: &DataDb, request: &pb::RowsRequest, buckets: &BucketRange, limit: usize) -> Result<pb::RowsReply, Refusal> {
+pub(super) fn list_rows(
+    db: &DataDb,
+    request: &pb::RowsRequest,
+    buckets: &BucketRange,
+    limit: usize,
+) -> Result<pb::RowsReply, Refusal> {
     let after = request.after.as_ref().map(|key| (key.id.clone(), key.sub));
     let mut page = PageCollector::new(limit, after, &request.prefix);
     let layout = KeyLayout {
@@ -46,8 +51,13 @@ pub(super) fn list_rows(db: &DataDb, request: &pb::RowsRequest, buckets: &Bucket
         let (id, sub_id) = keys::decode_row_key(key).ok_or(StoreError::Malformed { what: "row key" })?;
         page.consider(id, sub_id, value.len(), || Ok(Some(value.to_vec())))
     })?;
-    let to_row = |((id, sub_id), value)| pb::PutRow { key: Some(pb::RowKey { table: request.table, id, sub: sub_id }), value };
-    Ok(pb::RowsReply { more: page.first_excluded.is_some(), rows: page.selected.into_iter().map(to_row).collect(), sorted: true })
+    let to_row =
+        |((id, sub_id), value)| pb::PutRow { key: Some(pb::RowKey { table: request.table, id, sub: sub_id }), value };
+    Ok(pb::RowsReply {
+        more: page.first_excluded.is_some(),
+        rows: page.selected.into_iter().map(to_row).collect(),
+        sorted: true,
+    })
 }
 
 /// Collects the first `limit` entries that are sorted after the name `after`.
@@ -68,7 +78,8 @@ impl<T> PageCollector<T> {
         Self { limit, after, start_id, selected: BTreeMap::new(), bytes: 0, first_excluded: None }
     }
 
-    /// Keeps an entry if it belongs to the response. Returns `false` if the response has no space for this entry or any later one.
+    /// Keeps an entry if it belongs to the response. Returns `false` if the response has no space for this entry or any
+    /// later one.
     pub(super) fn consider(
         &mut self,
         id: &str,
@@ -105,8 +116,8 @@ pub(super) struct KeyLayout<'a> {
 }
 
 impl KeyLayout<'_> {
-    /// Passes each key, without the prefix of its bucket, to `on_row`, if its id begins with `prefix` and is not below `start`. `on_row` returns `false`
-    /// to skip the rest of the ids with this header.
+    /// Passes each key, without the prefix of its bucket, to `on_row`, if its id begins with `prefix` and is not below
+    /// `start`. `on_row` returns `false` to skip the rest of the ids with this header.
     pub(super) fn scan(
         &self,
         db: &DataDb,
@@ -120,7 +131,9 @@ impl KeyLayout<'_> {
         let mut index = *buckets.0.start();
         let prefix_for = |index| Bucket::from_index(index).map(|bucket| (bucket, (self.bucket_prefix)(bucket)));
         let first_key = |prefix_for: &[u8]| [prefix_for, &vec![0; self.header_bytes], start.as_bytes()].concat();
-        let (Some(mut current), Some((_, last))) = (prefix_for(index), prefix_for(*buckets.0.end())) else { return Ok(()) };
+        let (Some(mut current), Some((_, last))) = (prefix_for(index), prefix_for(*buckets.0.end())) else {
+            return Ok(());
+        };
         db.scan_with_seek(self.cf, &first_key(&current.1), &store_keys::prefix_end(&last), |key, value| {
             let Some(rest) = key.strip_prefix(&current.1[..]) else {
                 if Instant::now() > deadline {
@@ -141,11 +154,14 @@ impl KeyLayout<'_> {
             };
             let seek_key = |header: &[u8]| [&current.1[..], header, start.as_bytes()].concat();
             if id < start.as_bytes() {
-                // Because of the bytes after the id, this key may already be sorted after the seek target. Seek only forwards, to avoid an endless
-                // loop.
-                return Some(seek_key(header)).filter(|target| key < &target[..]).map_or(ScanStep::Next, ScanStep::Seek);
+                // Because of the bytes after the id, this key may already be sorted after the seek target. Seek only
+                // forwards, to avoid an endless loop.
+                return Some(seek_key(header))
+                    .filter(|target| key < &target[..])
+                    .map_or(ScanStep::Next, ScanStep::Seek);
             }
-            let should_continue = if id.starts_with(prefix.as_bytes()) { on_row(current.0, rest, value) } else { Ok(false) };
+            let should_continue =
+                if id.starts_with(prefix.as_bytes()) { on_row(current.0, rest, value) } else { Ok(false) };
             match should_continue {
                 Ok(true) => ScanStep::Next,
                 Ok(false) => {
@@ -187,7 +203,13 @@ mod tests {
     }
 
     fn rows_request(prefix: &str, limit: u32) -> pb::RowsRequest {
-        pb::RowsRequest { table: INFO.into(), prefix: prefix.into(), through: Some(u32::from(BUCKETS) - 1), limit, ..Default::default() }
+        pb::RowsRequest {
+            table: INFO.into(),
+            prefix: prefix.into(),
+            through: Some(u32::from(BUCKETS) - 1),
+            limit,
+            ..Default::default()
+        }
     }
 
     /// All pages of a list.
@@ -196,7 +218,12 @@ mod tests {
         loop {
             let reply = super::super::list_rows(db, &request).unwrap();
             assert!(reply.sorted);
-            names.extend(reply.rows.iter().map(|row| (String::from_utf8(row.value.clone()).unwrap(), row.key.as_ref().unwrap().sub)));
+            names.extend(
+                reply
+                    .rows
+                    .iter()
+                    .map(|row| (String::from_utf8(row.value.clone()).unwrap(), row.key.as_ref().unwrap().sub)),
+            );
             request.after = reply.rows.last().and_then(|row| row.key.clone());
             if !reply.more {
                 return names;
@@ -207,12 +234,16 @@ mod tests {
     #[test]
     fn prefix_scan_returns_each_row_once_in_order() {
         let unusual = ["", "u", "u\0", "u\0\0\0\0\u{1}", "U1", "u1 <b>", "群", "群1", "u\u{10ffff}", "v"];
-        let mut ids: Vec<String> = (0..500).map(|n| format!("u{n}")).chain(unusual.iter().skip(1).map(ToString::to_string)).collect();
+        let mut ids: Vec<String> =
+            (0..500).map(|n| format!("u{n}")).chain(unusual.iter().skip(1).map(ToString::to_string)).collect();
         let (_folder, db) = db(&ids);
         ids.sort_unstable();
         for prefix in ["", "u", "u1", "u49", "u499", "群", "u\0", "x"] {
-            let expected: Vec<_> =
-                ids.iter().filter(|id| id.starts_with(prefix)).flat_map(|id| [(id.clone(), 1), (id.clone(), 2)]).collect();
+            let expected: Vec<_> = ids
+                .iter()
+                .filter(|id| id.starts_with(prefix))
+                .flat_map(|id| [(id.clone(), 1), (id.clone(), 2)])
+                .collect();
             for limit in [1, 7, 10_000] {
                 assert_eq!(collect_pages(&db, rows_request(prefix, limit)), expected, "{prefix:?}, pages of {limit}");
             }

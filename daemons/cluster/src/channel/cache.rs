@@ -4,11 +4,11 @@ use hashbrown::HashMap;
 
 use super::rows::ChannelRow;
 
-/// Bounded map from `chan` key to row, with two generations. When the young generation is full, it replaces the old one, which is dropped. So the
-/// `capacity` most recently used rows always stay cached.
+/// Bounded map from `chan` key to row, with two generations. When the young generation is full, it replaces the old
+/// one, which is dropped. So the `capacity` most recently used rows always stay cached.
 ///
-/// INVARIANT: nothing is dropped between [`ChannelCache::put`] and the next [`ChannelCache::trim`], so rows of a batch that is not written yet are always
-/// found here.
+/// INVARIANT: nothing is dropped between [`ChannelCache::put`] and the next [`ChannelCache::trim`], so rows of a batch
+/// that is not written yet are always found here.
 #[derive(Debug)]
 pub struct ChannelCache {
     young: HashMap<Box<[u8]>, ChannelRow>,

@@ -12,7 +12,8 @@ use wk_store::StoreError;
 /// First byte of a journal row about a change. Rows with new messages have the versions 1 to 3.
 const VERSION: u8 = 4;
 
-/// Value of a `jrnl` row about an edit, the end of a stream, or a deletion. It has no text, so readers always get the current one.
+/// Value of a `jrnl` row about an edit, the end of a stream, or a deletion. It has no text, so readers always get the
+/// current one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChangeRow<'a> {
     pub change: MessageChange,
@@ -44,11 +45,14 @@ impl<'a> ChangeRow<'a> {
     /// Decodes a `jrnl` row. `None`: it is a row with new messages.
     pub fn decode(value: &'a [u8]) -> Result<Option<Self>, StoreError> {
         let Some(fields) = value.strip_prefix(&[VERSION]) else { return Ok(None) };
-        Body::read(&mut Reader::new(fields), "change").map(Some).map_err(|_| StoreError::Malformed { what: "journal row of a change" })
+        Body::read(&mut Reader::new(fields), "change")
+            .map(Some)
+            .map_err(|_| StoreError::Malformed { what: "journal row of a change" })
     }
 }
 
-/// Time at which this process last edited or removed messages, see `Reply.changed_ms`. Clones share it. Unit: ms since 1970.
+/// Time at which this process last edited or removed messages, see `Reply.changed_ms`. Clones share it. Unit: ms
+/// since 1970.
 #[derive(Debug, Clone, Default)]
 pub struct LastChange(Arc<AtomicI64>);
 

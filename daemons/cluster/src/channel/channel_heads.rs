@@ -18,11 +18,13 @@ pub fn read_head(db: &DataDb, query: &pb::HeadOf) -> Result<pb::Head, Refusal> {
 }
 
 fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadOf) -> Result<pb::Head, StoreError> {
-    let last_sent_seq = if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
+    let last_sent_seq =
+        if query.uid.is_empty() { 0 } else { last_seq_of_sender(db, bucket, row, keys::hash_uid(&query.uid))? };
     let (first, first_ms) = (seq_u32(row.first_seq), i64::from(row.first_time_s) * 1000);
     let floor = query.counted.unwrap_or(query.floor).max(last_sent_seq).max(first.saturating_sub(1));
     let missing = tombstones::count_from(db, bucket, row, u64::from(floor) + 1, UNREAD_TOMBSTONES_MAX)?;
-    let from = if query.newest == 0 { 0 } else { tombstones::first_of_newest_sent(db, bucket, row, query.newest.into())? };
+    let from =
+        if query.newest == 0 { 0 } else { tombstones::first_of_newest_sent(db, bucket, row, query.newest.into())? };
     Ok(pb::Head {
         first,
         last: seq_u32(row.last_seq),
@@ -35,20 +37,26 @@ fn build_head(db: &DataDb, bucket: Bucket, row: &ChannelRow, query: &pb::HeadOf)
 }
 
 /// Sequence number of the sender's newest message. 0: unknown.
-pub(crate) fn last_seq_of_sender(db: &DataDb, bucket: Bucket, row: &ChannelRow, sender_hash: u64) -> Result<u32, StoreError> {
+pub(crate) fn last_seq_of_sender(
+    db: &DataDb,
+    bucket: Bucket,
+    row: &ChannelRow,
+    sender_hash: u64,
+) -> Result<u32, StoreError> {
     let Some(senders) = &row.senders else { return Ok(0) };
     match senders.last_seq_of(sender_hash) {
         Some(seq) => Ok(seq),
         None if senders.is_full() => {
-            let value = db.get(Cf::Idx, keys::idx_sender_seq(bucket, ChannelNumber(row.channel_number), sender_hash))?;
+            let value =
+                db.get(Cf::Idx, keys::idx_sender_seq(bucket, ChannelNumber(row.channel_number), sender_hash))?;
             value.map_or(Ok(0), |value| decode_seq(&value).map(seq_u32))
         }
         None => Ok(0),
     }
 }
 
-/// States of several channels, with their newest messages. If the response gets too large, it omits the remaining channels, but always contains the
-/// first one.
+/// States of several channels, with their newest messages. If the response gets too large, it omits the remaining
+/// channels, but always contains the first one.
 pub fn read_recent(db: &DataDb, request: &pb::RecentRequest) -> Result<pb::RecentReply, Refusal> {
     if request.channels.is_empty() || len_u32(request.channels.len()) > ROWS_MAX || request.limit > ROWS_MAX {
         return Err(Refusal::rejected("number of channels or limit is out of range"));
@@ -72,7 +80,8 @@ pub(crate) const READ_BATCH_ROWS: usize = 256;
 
 /// Bucket and row of each channel. `None`: the channel has no messages.
 fn read_channel_rows(db: &DataDb, queries: &[pb::HeadOf]) -> Result<Vec<Option<(Bucket, ChannelRow)>>, Refusal> {
-    let locate = |query: &pb::HeadOf| row_key(query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?);
+    let locate =
+        |query: &pb::HeadOf| row_key(query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?);
     let locations = queries.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
     let keys: Vec<&[u8]> = locations.iter().map(|(_, key)| &key[..]).collect();
     let rows = locations.iter().zip(db.multi_get(Cf::Chan, &keys)?);
@@ -93,8 +102,12 @@ pub(crate) fn recent_for_channel(
         return Ok(pb::Recent { head: Some(pb::Head::default()), ..pb::Recent::default() });
     };
     let mut recent = pb::Recent { head: Some(build_head(db, bucket, &row, query)?), ..pb::Recent::default() };
-    let seq_range =
-        SeqRange { bucket, channel_number: row.channel_number, first: row.first_seq.max(u64::from(query.floor) + 1), last: row.last_seq };
+    let seq_range = SeqRange {
+        bucket,
+        channel_number: row.channel_number,
+        first: row.first_seq.max(u64::from(query.floor) + 1),
+        last: row.last_seq,
+    };
     if limit > 0 && seq_range.first <= seq_range.last {
         let (count, records) = read_newest(db, &seq_range, usize::try_from(limit).unwrap_or(usize::MAX))?;
         (recent.count, recent.records) = (len_u32(count), records);

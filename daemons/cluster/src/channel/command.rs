@@ -1,7 +1,7 @@
 //! Format of a channel group's commands and responses in the raft log.
 //!
-//! A command consists of a version, a kind, the leader's time and a body. The body of an append contains the frames of the request, unchanged. Its
-//! response has one result for each frame, in order.
+//! A command consists of a version, a kind, the leader's time and a body. The body of an append contains the frames of
+//! the request, unchanged. Its response has one result for each frame, in order.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_link::codec::{Body, DecodeError, Reader, put_text};
@@ -11,10 +11,11 @@ use wk_proto::cluster::v1::{Code, ImportReply, MessageChange};
 use super::rows::{ChannelRow, seq_u32};
 use crate::error::Refusal;
 
-/// Version of commands and responses. A state machine stops at a command of a newer version: if it skipped the command, its state would differ from
-/// that of the other nodes.
+/// Version of commands and responses. A state machine stops at a command of a newer version: if it skipped the command,
+/// its state would differ from that of the other nodes.
 pub const VERSION: u8 = 1;
-/// Version of appends that store the last senders in the channel's row. Used only after the cluster has enabled the feature.
+/// Version of appends that store the last senders in the channel's row. Used only after the cluster has enabled the
+/// feature.
 pub const SENDERS_VERSION: u8 = 2;
 /// Version of the commands for retention. Used only after the cluster has enabled the feature.
 pub const RETENTION_VERSION: u8 = 3;
@@ -52,7 +53,8 @@ pub enum Command<'a> {
     /// Saves the positions of consumers.
     SaveCursors {
         changes: Vec<CursorChange<'a>>,
-        /// Whether to save a summary of the journal from time to time. A node that starts then reads only the journal rows after it.
+        /// Whether to save a summary of the journal from time to time. A node that starts then reads only the journal
+        /// rows after it.
         save_summary: bool,
     },
     /// Removes the oldest messages of channels.
@@ -90,13 +92,13 @@ pub struct Edit<'a> {
     pub request_hash: u64,
     /// Who edits. Unspecified: the command has [`EDIT_VERSION`], and writes no journal row.
     pub change: MessageChange,
-    /// New row of the message. It ends with the hash of the payload that was sent, and the state machine appends the version. The caller ensures that
-    /// only the payload differs from the stored row.
+    /// New row of the message. It ends with the hash of the payload that was sent, and the state machine appends the
+    /// version. The caller ensures that only the payload differs from the stored row.
     pub row: &'a [u8],
 }
 
-/// Import of messages, see `ImportRequest` in the protocol. It is applied only if the message identified by `after_seq` and `after_id` is still the
-/// newest one of the channel.
+/// Import of messages, see `ImportRequest` in the protocol. It is applied only if the message identified by `after_seq`
+/// and `after_id` is still the newest one of the channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Import<'a> {
     /// Channel type.
@@ -152,7 +154,8 @@ pub struct Delete<'a> {
     pub channel_type: u8,
     /// Internal channel id.
     pub channel_id: &'a str,
-    /// Sequence number and id of each message. Sequence numbers are never reused, so the state machine need not compare the id.
+    /// Sequence number and id of each message. Sequence numbers are never reused, so the state machine need not compare
+    /// the id.
     pub messages: Vec<(u64, i64)>,
 }
 
@@ -293,7 +296,9 @@ fn put_header(out: &mut BytesMut, version: u8, kind: u8, now_ms: i64) {
 pub fn decode(command: &[u8]) -> Result<Command<'_>, CommandError> {
     let mut reader = Reader::new(command);
     match reader.u8("version") {
-        Ok(version @ VERSION..=CHANGE_VERSION) => decode_body(&mut reader, version).map_err(|_| CommandError::Malformed),
+        Ok(version @ VERSION..=CHANGE_VERSION) => {
+            decode_body(&mut reader, version).map_err(|_| CommandError::Malformed)
+        }
         Ok(version) => Err(CommandError::UnsupportedVersion(version)),
         Err(_) => Err(CommandError::Malformed),
     }
@@ -304,7 +309,10 @@ fn decode_body<'a>(reader: &mut Reader<'a>, version: u8) -> Result<Command<'a>, 
     let now_ms = reader.i64("now_ms")?;
     match kind {
         KIND_APPEND => Ok(Command::Append { now_ms, track_senders: version >= SENDERS_VERSION, frames: reader.rest() }),
-        KIND_CURSORS => Ok(Command::SaveCursors { changes: Body::read(reader, "cursors")?, save_summary: version >= RETENTION_VERSION }),
+        KIND_CURSORS => Ok(Command::SaveCursors {
+            changes: Body::read(reader, "cursors")?,
+            save_summary: version >= RETENTION_VERSION,
+        }),
         KIND_TRIM if version >= RETENTION_VERSION => Body::read(reader, "trims").map(Command::Trim),
         KIND_DELETE if version >= RETENTION_VERSION => Ok(Command::Delete(
             Body::read(reader, "delete")?,
@@ -354,7 +362,11 @@ pub fn imported_response(is_applied: bool, row: &ChannelRow) -> Bytes {
 /// Decodes the response of [`imported_response`].
 pub fn decode_imported(response: &[u8]) -> Result<ImportReply, Refusal> {
     decode_response(response, |reader| {
-        Ok(ImportReply { done: reader.u8("done")? != 0, last_seq: reader.u32("sequence")?, last_id: reader.i64("message id")? })
+        Ok(ImportReply {
+            done: reader.u8("done")? != 0,
+            last_seq: reader.u32("sequence")?,
+            last_id: reader.i64("message id")?,
+        })
     })
 }
 
@@ -402,8 +414,12 @@ impl EditResult {
 }
 
 /// Decodes a response. It begins with a code: 0 is followed by the fields, and any other code means a refusal.
-fn decode_response<'a, T>(response: &'a [u8], read_fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>) -> Result<T, Refusal> {
-    let (mut reader, malformed) = (Reader::new(response), || Refusal::unknown_outcome("answer of the state machine is broken"));
+fn decode_response<'a, T>(
+    response: &'a [u8],
+    read_fields: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
+) -> Result<T, Refusal> {
+    let (mut reader, malformed) =
+        (Reader::new(response), || Refusal::unknown_outcome("answer of the state machine is broken"));
     match i32::from_le_bytes(reader.array("code").unwrap_or([0xff; 4])) {
         0 => read_fields(&mut reader).map_err(|_| malformed()),
         _ => match ChannelResult::read(&mut Reader::new(response)) {
@@ -436,8 +452,8 @@ impl_body!(StoredAt: message_id, seq, duplicate);
 /// Result of one channel's frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChannelResult {
-    /// All messages of the frame are stored. Exception: in a channel that an import has claimed, new messages are not stored, and have the sequence
-    /// number 0.
+    /// All messages of the frame are stored. Exception: in a channel that an import has claimed, new messages are not
+    /// stored, and have the sequence number 0.
     Stored {
         /// Time at which the batch was stored. Unit: s since 1970.
         timestamp_s: i64,
@@ -468,7 +484,10 @@ impl ChannelResult {
     pub fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let code = i32::from_le_bytes(reader.array("code")?);
         if code == 0 {
-            return Ok(Self::Stored { timestamp_s: reader.i64("timestamp")?, messages: Body::read(reader, "messages")? });
+            return Ok(Self::Stored {
+                timestamp_s: reader.i64("timestamp")?,
+                messages: Body::read(reader, "messages")?,
+            });
         }
         let code = Code::try_from(code).map_err(|_| DecodeError::OutOfRange("code"))?;
         let detail = reader.text("detail")?.to_owned().into();
@@ -491,7 +510,10 @@ mod tests {
         let trim = encode_trims(&trims);
         let delete_command = encode_delete(&delete);
         let remove_command = encode_remove_channel(&removal);
-        assert_eq!((decode(&trim), decode(&delete_command)), (Ok(Command::Trim(trims)), Ok(Command::Delete(delete, None))));
+        assert_eq!(
+            (decode(&trim), decode(&delete_command)),
+            (Ok(Command::Trim(trims)), Ok(Command::Delete(delete, None)))
+        );
         assert_eq!(decode(&remove_command), Ok(Command::RemoveChannel(removal)));
         for command in [trim, delete_command, remove_command] {
             let mut older = command.to_vec();
@@ -506,14 +528,21 @@ mod tests {
 
     #[test]
     fn imports_round_trip_and_are_unknown_to_older_versions() {
-        let import = Import { channel_type: 2, channel_id: "g", after_seq: 7, after_id: 70, has_more: true, records: b"abc" };
+        let import =
+            Import { channel_type: 2, channel_id: "g", after_seq: 7, after_id: 70, has_more: true, records: b"abc" };
         let command = encode_import(&import);
         assert_eq!(decode(&command), Ok(Command::Import(import)));
         let mut older = command.to_vec();
         older[0] = RETENTION_VERSION;
-        assert_eq!((decode(&older), decode(&command[..command.len() - 4])), (Err(CommandError::Malformed), Err(CommandError::Malformed)));
+        assert_eq!(
+            (decode(&older), decode(&command[..command.len() - 4])),
+            (Err(CommandError::Malformed), Err(CommandError::Malformed))
+        );
         let row = ChannelRow { last_seq: 7, last_message_id: 70, ..ChannelRow::default() };
-        assert_eq!(decode_imported(&imported_response(true, &row)), Ok(ImportReply { done: true, last_seq: 7, last_id: 70 }));
+        assert_eq!(
+            decode_imported(&imported_response(true, &row)),
+            Ok(ImportReply { done: true, last_seq: 7, last_id: 70 })
+        );
         assert_eq!(decode_imported(&refusal_response(Refusal::importing())), Err(Refusal::importing()));
     }
 
@@ -533,7 +562,10 @@ mod tests {
         assert_eq!(decode(&command), Ok(Command::Edit(edit)));
         let mut older = command.to_vec();
         older[0] = IMPORT_VERSION;
-        assert_eq!((decode(&older), decode(&command[..command.len() - 4])), (Err(CommandError::Malformed), Err(CommandError::Malformed)));
+        assert_eq!(
+            (decode(&older), decode(&command[..command.len() - 4])),
+            (Err(CommandError::Malformed), Err(CommandError::Malformed))
+        );
         assert_eq!(decode(&encode_loss(5)), Ok(Command::RecordLoss { at_ms: 5 }));
         for result in [EditResult::Done { version: 2, time_ms: 8 }, EditResult::Conflict(3), EditResult::Missing] {
             assert_eq!(EditResult::decode(&result.encode()), Ok(result));
@@ -557,7 +589,10 @@ mod tests {
         assert_eq!(decode(&[]), Err(CommandError::Malformed));
         assert_eq!(decode(&[VERSION, 77, 0, 0, 0, 0, 0, 0, 0, 0]), Err(CommandError::Malformed));
         let results = [
-            ChannelResult::Stored { timestamp_s: 4, messages: vec![StoredAt { message_id: 8, seq: 2, duplicate: true }] },
+            ChannelResult::Stored {
+                timestamp_s: 4,
+                messages: vec![StoredAt { message_id: 8, seq: 2, duplicate: true }],
+            },
             ChannelResult::Refused(Refusal::rejected("no")),
         ];
         let mut out = BytesMut::new();
@@ -581,8 +616,10 @@ mod tests {
             change: MessageChange::UserEdit,
             row: b"abc",
         };
-        let (delete, deleted) =
-            (Delete { channel_type: 2, channel_id: "g", messages: vec![(7, 70)] }, DeletedRecords { now_ms: 5, records: b"abc" });
+        let (delete, deleted) = (
+            Delete { channel_type: 2, channel_id: "g", messages: vec![(7, 70)] },
+            DeletedRecords { now_ms: 5, records: b"abc" },
+        );
         let end = StreamEnd { now_ms: 5, channel_type: 2, channel_id: "g", seq: 7 };
         for (encoded, command) in [
             (encode_edit(&edit), Command::Edit(edit)),

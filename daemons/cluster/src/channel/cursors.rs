@@ -1,7 +1,9 @@
-//! A *cursor* is the position up to which a consumer has read the journal. Cursors determine which journal rows can be removed.
+//! A *cursor* is the position up to which a consumer has read the journal. Cursors determine which journal rows can be
+//! removed.
 //!
-//! A cursor prevents the removal of journal rows only while its bucket has newer rows. So a consumer need not move the cursors of quiet buckets. The
-//! first message of a bucket creates its dispatch cursor, so nothing is removed before the first dispatcher starts.
+//! A cursor prevents the removal of journal rows only while its bucket has newer rows. So a consumer need not move the
+//! cursors of quiet buckets. The first message of a bucket creates its dispatch cursor, so nothing is removed before
+//! the first dispatcher starts.
 
 use std::collections::BTreeMap;
 
@@ -39,10 +41,11 @@ impl Cursors {
     /// Reads the cursors of a group. From the journal, it reads only the rows after the saved summary.
     pub fn load(db: &DataDb, group: GroupId) -> Result<Self, StoreError> {
         let read_sys_row = |kind| db.get(Cf::Sys, keys::sys(kind, group));
-        let mut cursors =
-            Self::from_row(read_sys_row(SysKind::Cursors)?.map_or(Ok(CursorsRow::default()), |value| CursorsRow::decode(&value))?);
-        let summary =
-            read_sys_row(SysKind::JournalHeads)?.map_or(Ok(JournalSummaryRow::default()), |value| JournalSummaryRow::decode(&value))?;
+        let mut cursors = Self::from_row(
+            read_sys_row(SysKind::Cursors)?.map_or(Ok(CursorsRow::default()), |value| CursorsRow::decode(&value))?,
+        );
+        let summary = read_sys_row(SysKind::JournalHeads)?
+            .map_or(Ok(JournalSummaryRow::default()), |value| JournalSummaryRow::decode(&value))?;
         cursors.summary_upto = summary.upto;
         summary.newest.into_iter().for_each(|(bucket, index)| cursors.record_row(bucket, index));
         let (from, mut result) = (keys::jrnl(group, cursors.truncated_upto.max(summary.upto) + 1), Ok(()));
@@ -78,12 +81,14 @@ impl Cursors {
         self.newest_index = self.newest_index.max(index);
     }
 
-    /// Records that the journal has a row about a change at `index`. Only cursors of the whole group keep it, because dispatchers skip such rows.
+    /// Records that the journal has a row about a change at `index`. Only cursors of the whole group keep it, because
+    /// dispatchers skip such rows.
     pub fn record_change(&mut self, index: u64) {
         self.record_row(WHOLE_GROUP, index);
     }
 
-    /// Records that a row is being written at `index`. Like [`Cursors::record_row`], but also creates the dispatch cursor of the bucket.
+    /// Records that a row is being written at `index`. Like [`Cursors::record_row`], but also creates the dispatch
+    /// cursor of the bucket.
     pub fn record_write(&mut self, bucket: u16, index: u64) {
         self.record_row(bucket, index);
         if self.positions.get(DISPATCH).is_none_or(|buckets| !buckets.contains_key(&bucket)) {
@@ -92,8 +97,8 @@ impl Cursors {
         }
     }
 
-    /// Applies a change at the log index `index`. Positions never decrease, and are capped at `index`. Returns false if there is no space for a new
-    /// cursor.
+    /// Applies a change at the log index `index`. Positions never decrease, and are capped at `index`. Returns false if
+    /// there is no space for a new cursor.
     #[must_use]
     pub fn apply_change(&mut self, change: &CursorChange<'_>, index: u64) -> bool {
         self.dirty = true;
@@ -118,8 +123,10 @@ impl Cursors {
     /// Journal index up to which every consumer has read all rows of its buckets.
     pub fn consumed_upto(&self) -> u64 {
         let blocking_position = |(bucket, position): (&u16, &u64)| {
-            let newest = if *bucket == WHOLE_GROUP { self.newest_index } else { self.newest.get(bucket).copied().unwrap_or(0) };
-            // Rows up to `truncated_upto` are already removed, so no cursor needs them. After a restart `newest` lacks them.
+            let newest =
+                if *bucket == WHOLE_GROUP { self.newest_index } else { self.newest.get(bucket).copied().unwrap_or(0) };
+            // Rows up to `truncated_upto` are already removed, so no cursor needs them. After a restart `newest` lacks
+            // them.
             (newest > self.truncated_upto.max(*position)).then_some(*position)
         };
         self.positions.values().flatten().filter_map(blocking_position).min().unwrap_or(self.newest_index)
@@ -130,8 +137,9 @@ impl Cursors {
         self.newest_index
     }
 
-    /// Returns a summary of the journal up to `index`, if the previous summary is at least [`JOURNAL_SUMMARY_STEP`] entries old. A node that starts
-    /// reads only the rows after it. The caller must have reported all rows up to `index` with [`Self::record_row`] or [`Self::record_write`].
+    /// Returns a summary of the journal up to `index`, if the previous summary is at least [`JOURNAL_SUMMARY_STEP`]
+    /// entries old. A node that starts reads only the rows after it. The caller must have reported all rows up to
+    /// `index` with [`Self::record_row`] or [`Self::record_write`].
     pub fn take_summary(&mut self, index: u64) -> Option<JournalSummaryRow> {
         if index < self.summary_upto + JOURNAL_SUMMARY_STEP {
             return None;
@@ -141,8 +149,8 @@ impl Cursors {
         Some(JournalSummaryRow { upto: index, newest: retained.map(|(bucket, newest)| (*bucket, *newest)).collect() })
     }
 
-    /// Returns the range `from..=to` of journal rows that can be removed now: no cursor needs them, and there are enough of them to justify a range
-    /// tombstone.
+    /// Returns the range `from..=to` of journal rows that can be removed now: no cursor needs them, and there are
+    /// enough of them to justify a range tombstone.
     pub fn take_truncation(&mut self) -> Option<(u64, u64)> {
         let to = self.consumed_upto();
         if to < self.truncated_upto + JOURNAL_TRUNCATE_STEP {
@@ -193,7 +201,11 @@ mod tests {
         assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 900), 1001));
         assert_eq!(cursors.take_truncation(), None, "bucket 7 has a row at 1");
         assert!(cursors.apply_change(&cursor_change(DISPATCH, 7, 1), 1002));
-        assert_eq!(cursors.take_truncation(), Some((1, 900)), "bucket 7 has no newer rows, so its cursor does not prevent the removal");
+        assert_eq!(
+            cursors.take_truncation(),
+            Some((1, 900)),
+            "bucket 7 has no newer rows, so its cursor does not prevent the removal"
+        );
         assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 5), 1003), "a smaller position is accepted");
         assert!(cursors.apply_change(&cursor_change(DISPATCH, 8, 9_999_999), 1004));
         let row = cursors.take_dirty_row().expect("changed");

@@ -1,4 +1,5 @@
-//! Caches the last sequence numbers of recently requested channels. So a request for conversations need not read channels that have no new messages.
+//! Caches the last sequence numbers of recently requested channels. So a request for conversations need not read
+//! channels that have no new messages.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -7,16 +8,17 @@ use wk_store::DataDb;
 
 use crate::limits::LAST_SEQ_CACHE_SLOTS;
 
-/// Cache of last sequence numbers, by the key of the channel's row. It has a fixed number of slots, so a new entry may evict the entry of another
-/// channel.
+/// Cache of last sequence numbers, by the key of the channel's row. It has a fixed number of slots, so a new entry may
+/// evict the entry of another channel.
 ///
-/// INVARIANT: an entry is valid only while the row has the same version ([`DataDb::channel_version`]) as before the number was read. The version increases
-/// before a message is acknowledged.
+/// INVARIANT: an entry is valid only while the row has the same version ([`DataDb::channel_version`]) as before the
+/// number was read. The version increases before a message is acknowledged.
 #[derive(Debug)]
 pub struct LastSeqCache {
     /// Hash function with a random key. Its 64 bits are enough to identify a channel.
     hasher: RandomState,
-    /// Hash (64 bits), version and last sequence number (32 bits each). Slots that were never written use no physical memory.
+    /// Hash (64 bits), version and last sequence number (32 bits each). Slots that were never written use no physical
+    /// memory.
     slots: Mutex<Vec<u128>>,
 }
 
@@ -33,7 +35,8 @@ impl LastSeqCache {
         (usize::try_from(hash).unwrap_or(0) % LAST_SEQ_CACHE_SLOTS, u128::from(hash) << 64 | u128::from(version) << 32)
     }
 
-    /// Last sequence number of a channel. `None`: unknown. Never waits for the lock, because a thread with low priority may hold it.
+    /// Last sequence number of a channel. `None`: unknown. Never waits for the lock, because a thread with low priority
+    /// may hold it.
     pub fn get(&self, db: &DataDb, channel_key: &[u8]) -> Option<u32> {
         let (slot, tag) = self.locate(channel_key, db.channel_version(channel_key));
         u32::try_from(self.slots.try_lock()?.get(slot)? ^ tag).ok()

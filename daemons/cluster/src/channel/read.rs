@@ -42,14 +42,19 @@ pub fn channel_type(channel: &pb::ChannelRef) -> Result<u8, Refusal> {
     u8::try_from(channel.r#type).map_err(|_| Refusal::rejected("channel type is out of range"))
 }
 
-/// Finds a stored message, and returns its id and sequence number. Returns zeros if it is not found. A query without a client number searches by
-/// message id. A query with a client number and a payload ignores the id, because the message may be stored under the id of an earlier attempt.
+/// Finds a stored message, and returns its id and sequence number. Returns zeros if it is not found. A query without a
+/// client number searches by message id. A query with a client number and a payload ignores the id, because the message
+/// may be stored under the id of an earlier attempt.
 pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Refusal> {
     let channel_ref = query.channel.as_ref().ok_or_else(|| Refusal::rejected("query has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok((0, 0)) };
     if query.client_msg_no.is_empty() {
-        let location = db.get(Cf::Idx, keys::idx_message_id(bucket, query.message_id))?.map(|value| decode_location(&value)).transpose()?;
-        let in_channel = location.filter(|(channel_number, seq)| *channel_number == row.channel_number && *seq >= row.first_seq);
+        let location = db
+            .get(Cf::Idx, keys::idx_message_id(bucket, query.message_id))?
+            .map(|value| decode_location(&value))
+            .transpose()?;
+        let in_channel =
+            location.filter(|(channel_number, seq)| *channel_number == row.channel_number && *seq >= row.first_seq);
         return Ok(in_channel.map_or((0, 0), |(_, seq)| (query.message_id, seq)));
     }
     let channel_number = ChannelNumber(row.channel_number);
@@ -59,15 +64,18 @@ pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Ref
         let value = db.get(Cf::Idx, keys::idx_client_msg_no(bucket, channel_number, hash))?;
         seqs.extend(value.map(|value| decode_seq(&value)).transpose()?);
     } else {
-        let prefix =
-            keys::idx_client_msg_no_prefix(bucket, channel_number, ClientMsgHash::hash_msg_no(&query.from_uid, &query.client_msg_no));
+        let prefix = keys::idx_client_msg_no_prefix(
+            bucket,
+            channel_number,
+            ClientMsgHash::hash_msg_no(&query.from_uid, &query.client_msg_no),
+        );
         for (_, value) in db.range(Cf::Idx, prefix, keys::prefix_end(&prefix), Direction::Forward, SAME_MSG_NO_MAX)? {
             seqs.push(decode_seq(&value)?);
         }
     }
     for seq in seqs.into_iter().filter(|seq| *seq >= row.first_seq) {
-        // Only the id and the index rows of a deleted message remain. If the query has a payload, the index lookup above has already matched its
-        // hash.
+        // Only the id and the index rows of a deleted message remain. If the query has a payload, the index lookup
+        // above has already matched its hash.
         if let Some(message_id) = deleted_message_id(db, bucket, &row, seq)? {
             if query.payload.is_some() || message_id == query.message_id {
                 return Ok((message_id, seq));
@@ -79,9 +87,8 @@ pub fn find_stored(db: &DataDb, query: &pb::StoredKey) -> Result<(i64, u64), Ref
         let decoded = decode_row(&value).ok().and_then(|(_, bytes)| Some((Message::decode(bytes).ok()?, bytes)));
         let Some((message, bytes)) = decoded else { return Err(malformed.into()) };
         let is_match = match &query.payload {
-            Some(payload) => {
-                original_payload_hash(&message, bytes).map_or(*message.payload == **payload, |sent| sent == hash_payload(payload))
-            }
+            Some(payload) => original_payload_hash(&message, bytes)
+                .map_or(*message.payload == **payload, |sent| sent == hash_payload(payload)),
             None => message.message_id == query.message_id,
         };
         if is_match && message.from_uid == query.from_uid && message.client_msg_no == query.client_msg_no {
@@ -106,8 +113,11 @@ pub fn read_range(db: &DataDb, request: &pb::ReadRequest) -> Result<pb::ReadRepl
     }
     let seq_range = SeqRange { bucket, channel_number: row.channel_number, first, last };
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
-    let (count, records) =
-        if request.newest { read_newest(db, &seq_range, limit)? } else { read_oldest(db, &seq_range, limit, RESPONSE_BYTES_MAX)? };
+    let (count, records) = if request.newest {
+        read_newest(db, &seq_range, limit)?
+    } else {
+        read_oldest(db, &seq_range, limit, RESPONSE_BYTES_MAX)?
+    };
     reply.count = len_u32(count);
     reply.records = records;
     Ok(reply)
@@ -129,11 +139,19 @@ pub(super) struct SeqRange {
 impl SeqRange {
     fn key_bounds(&self) -> ([u8; 18], [u8; 18]) {
         let channel_number = ChannelNumber(self.channel_number);
-        (keys::msg(self.bucket, channel_number, self.first), keys::msg(self.bucket, channel_number, self.last.saturating_add(1)))
+        (
+            keys::msg(self.bucket, channel_number, self.first),
+            keys::msg(self.bucket, channel_number, self.last.saturating_add(1)),
+        )
     }
 }
 
-fn read_oldest(db: &DataDb, seq_range: &SeqRange, limit: usize, bytes_max: usize) -> Result<(usize, Bytes), StoreError> {
+fn read_oldest(
+    db: &DataDb,
+    seq_range: &SeqRange,
+    limit: usize,
+    bytes_max: usize,
+) -> Result<(usize, Bytes), StoreError> {
     let (from, to) = seq_range.key_bounds();
     let (mut count, mut records) = (0, BytesMut::new());
     db.scan(Cf::Msg, &from, &to, Direction::Forward, |key, value| {
@@ -161,7 +179,8 @@ pub(super) fn read_newest(db: &DataDb, seq_range: &SeqRange, limit: usize) -> Re
         fits && rows.len() < limit
     };
     let (mut next_seq, mut wants_more) = (seq_range.last, true);
-    let expected_rows = limit.min(usize::try_from(seq_range.last.saturating_sub(seq_range.first)).unwrap_or(usize::MAX).saturating_add(1));
+    let expected_rows = limit
+        .min(usize::try_from(seq_range.last.saturating_sub(seq_range.first)).unwrap_or(usize::MAX).saturating_add(1));
     for seq in (seq_range.first..=seq_range.last).rev().take(if expected_rows <= POINT_READS_MAX {
         expected_rows + EXTRA_POINT_READS_MAX
     } else {
@@ -210,9 +229,14 @@ enum JournalPart {
     Change(Bytes),
 }
 
-/// Journal entries of a group, and the log index up to which the response is complete. `applied_index`: applied index of the group, read before the call. If
-/// the response reaches the end of the journal, the returned index is at least `applied_index`.
-pub fn read_journal(db: &DataDb, query: &JournalQuery, applied_index: u64) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
+/// Journal entries of a group, and the log index up to which the response is complete. `applied_index`: applied index
+/// of the group, read before the call. If the response reaches the end of the journal, the returned index is at least
+/// `applied_index`.
+pub fn read_journal(
+    db: &DataDb,
+    query: &JournalQuery,
+    applied_index: u64,
+) -> Result<(Vec<pb::JournalEntry>, u64), Refusal> {
     if query.limit == 0 || query.limit > JOURNAL_ENTRIES_MAX {
         return Err(Refusal::rejected("limit is out of range"));
     }
@@ -227,14 +251,21 @@ pub fn read_journal(db: &DataDb, query: &JournalQuery, applied_index: u64) -> Re
             reached_end = false;
             return false;
         }
-        match keys::jrnl_decode(key).ok_or(StoreError::Malformed { what: "journal key" }).and_then(|(_, i)| Ok((i, decode_journal(value)?)))
+        match keys::jrnl_decode(key)
+            .ok_or(StoreError::Malformed { what: "journal key" })
+            .and_then(|(_, i)| Ok((i, decode_journal(value)?)))
         {
             Ok((index, row)) => {
                 let after = |bucket| {
-                    query.buckets.binary_search_by_key(&bucket, |(bucket, _)| *bucket).ok().and_then(|position| query.buckets.get(position))
+                    query
+                        .buckets
+                        .binary_search_by_key(&bucket, |(bucket, _)| *bucket)
+                        .ok()
+                        .and_then(|position| query.buckets.get(position))
                 };
-                let is_requested =
-                    |item: &JournalItem| query.buckets.is_empty() || after(item.bucket).is_some_and(|(_, after)| index > *after);
+                let is_requested = |item: &JournalItem| {
+                    query.buckets.is_empty() || after(item.bucket).is_some_and(|(_, after)| index > *after)
+                };
                 let previous_len = items.len();
                 if query.include_changes && row.is_empty() {
                     items.push((index, JournalPart::Change(Bytes::copy_from_slice(value))));
@@ -258,7 +289,8 @@ pub fn read_journal(db: &DataDb, query: &JournalQuery, applied_index: u64) -> Re
     Ok((entries, upto))
 }
 
-/// Journal entry without its messages. Its time is that of the first message, or of the last one if the first is deleted.
+/// Journal entry without its messages. Its time is that of the first message, or of the last one if the first is
+/// deleted.
 fn entry_without_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<pb::JournalEntry, StoreError> {
     let bucket = Bucket::from_index(item.bucket).ok_or(StoreError::Malformed { what: "journal row" })?;
     let mut timestamp = 0;
@@ -306,28 +338,48 @@ fn build_entries(
 fn entry_with_messages(db: &DataDb, index: u64, item: JournalItem) -> Result<pb::JournalEntry, StoreError> {
     let bucket = Bucket::from_index(item.bucket).ok_or(StoreError::Malformed { what: "journal row" })?;
     let last = item.first_seq + u64::from(item.count).saturating_sub(1);
-    let (count, records) =
-        read_oldest(db, &SeqRange { bucket, channel_number: item.channel_number, first: item.first_seq, last }, usize::MAX, usize::MAX)?;
-    let (senders, external_ids) =
-        if len_u32(count) == item.count { (item.sender_conns, item.external_ids) } else { filter_to_remaining(&item, &records)? };
+    let (count, records) = read_oldest(
+        db,
+        &SeqRange { bucket, channel_number: item.channel_number, first: item.first_seq, last },
+        usize::MAX,
+        usize::MAX,
+    )?;
+    let (senders, external_ids) = if len_u32(count) == item.count {
+        (item.sender_conns, item.external_ids)
+    } else {
+        filter_to_remaining(&item, &records)?
+    };
     let channel = Some(pb::ChannelRef { id: item.channel_id.into(), r#type: u32::from(item.channel_type) });
     let external_ids = external_ids.into_iter().map(Into::into).collect();
-    Ok(pb::JournalEntry { index, channel, count: len_u32(count), records, senders, named: external_ids, ..pb::JournalEntry::default() })
+    Ok(pb::JournalEntry {
+        index,
+        channel,
+        count: len_u32(count),
+        records,
+        senders,
+        named: external_ids,
+        ..pb::JournalEntry::default()
+    })
 }
 
 /// Journal entry about a change. An edited message is read now, so the entry is empty if the message was deleted since.
 fn change_entry(db: &DataDb, index: u64, value: &[u8], omit_messages: bool) -> Result<pb::JournalEntry, Refusal> {
     let row = ChangeRow::decode(value)?.ok_or(StoreError::Malformed { what: "journal row" })?;
     let (count, records) = if row.change == pb::MessageChange::Delete {
-        let deleted_records =
-            StoredMessage::read_all(row.deleted_records).map_err(|_| StoreError::Malformed { what: "journal row of a change" })?;
+        let deleted_records = StoredMessage::read_all(row.deleted_records)
+            .map_err(|_| StoreError::Malformed { what: "journal row of a change" })?;
         (deleted_records.len(), Bytes::copy_from_slice(if omit_messages { &[] } else { row.deleted_records }))
     } else if omit_messages {
         (1, Bytes::new())
     } else {
         read_newest(
             db,
-            &SeqRange { bucket: check_channel(row.channel_id)?, channel_number: row.channel_number, first: row.seq, last: row.seq },
+            &SeqRange {
+                bucket: check_channel(row.channel_id)?,
+                channel_number: row.channel_number,
+                first: row.seq,
+                last: row.seq,
+            },
             1,
         )?
     };
@@ -339,7 +391,8 @@ fn change_entry(db: &DataDb, index: u64, value: &[u8], omit_messages: bool) -> R
 /// Returns `item.senders` and `item.named` without the elements of messages that were removed.
 fn filter_to_remaining(item: &JournalItem, records: &[u8]) -> Result<(Vec<u64>, Vec<Box<str>>), StoreError> {
     let remaining = StoredMessage::read_all(records).map_err(|_| StoreError::Malformed { what: "message row" })?;
-    let offsets = || remaining.iter().filter_map(|stored| usize::try_from(stored.message_seq.checked_sub(item.first_seq)?).ok());
+    let offsets =
+        || remaining.iter().filter_map(|stored| usize::try_from(stored.message_seq.checked_sub(item.first_seq)?).ok());
     let sender_conns = offsets().filter_map(|offset| item.sender_conns.get(offset).copied());
     Ok((sender_conns.collect(), offsets().filter_map(|offset| item.external_ids.get(offset).cloned()).collect()))
 }

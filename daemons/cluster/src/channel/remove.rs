@@ -19,8 +19,9 @@ use super::writer::{Overlay, check_channel, load_channel, mark_list_changed};
 use crate::browse::MessageLog;
 use crate::limits::INDEX_ROW_BYTES;
 
-/// Maximum number of rows that are removed individually. Larger ranges are removed by one range tombstone, which slows down nearby reads until the
-/// next compaction. Thousands of such tombstones between two flushes would add milliseconds to each read.
+/// Maximum number of rows that are removed individually. Larger ranges are removed by one range tombstone, which slows
+/// down nearby reads until the next compaction. Thousands of such tombstones between two flushes would add milliseconds
+/// to each read.
 const POINT_DELETES_MAX: u64 = 64;
 
 /// A channel whose oldest messages were removed.
@@ -64,7 +65,9 @@ impl Remover<'_> {
             self.record_freed(bucket, &old, old.first_seq..first_seq, count);
             self.remove_rows(Cf::Msg, old.first_seq..first_seq, |seq| keys::msg(bucket, channel_number, seq));
             if u64::from(old.last_tombstone_seq) >= old.first_seq {
-                self.remove_rows(Cf::Idx, old.first_seq..first_seq, |seq| keys::idx_tombstone(bucket, channel_number, seq));
+                self.remove_rows(Cf::Idx, old.first_seq..first_seq, |seq| {
+                    keys::idx_tombstone(bucket, channel_number, seq)
+                });
             }
             let first_time_s = if first_seq == trim.first_seq { trim.first_time_s } else { 0 };
             let row = ChannelRow { first_seq, first_time_s, ..old };
@@ -75,26 +78,35 @@ impl Remover<'_> {
         Ok(removed_response(removed))
     }
 
-    /// Removes single messages, and returns how many. An index row keeps the id of each removed message, so that the message is not stored again if
-    /// its sender retries.
+    /// Removes single messages, and returns how many. An index row keeps the id of each removed message, so that the
+    /// message is not stored again if its sender retries.
     ///
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
-    pub(super) fn delete(&mut self, delete: &Delete<'_>, deleted_records: Option<&DeletedRecords<'_>>) -> Result<Bytes, StoreError> {
+    pub(super) fn delete(
+        &mut self,
+        delete: &Delete<'_>,
+        deleted_records: Option<&DeletedRecords<'_>>,
+    ) -> Result<Bytes, StoreError> {
         let Some((bucket, key, mut row)) = self.find_channel(delete.channel_type, delete.channel_id)? else {
             return Ok(removed_response(0));
         };
         let channel_number = ChannelNumber(row.channel_number);
         let old = row;
         let mut removed = HashSet::new();
-        for (seq, message_id) in delete.messages.iter().filter(|(seq, _)| (row.first_seq..=row.last_seq).contains(seq)) {
+        for (seq, message_id) in delete.messages.iter().filter(|(seq, _)| (row.first_seq..=row.last_seq).contains(seq))
+        {
             // Another request may have removed the message at the same time.
             if self.count_missing(bucket, &old, &(*seq..seq + 1))? > 0 {
                 continue;
             }
             self.record_freed(bucket, &old, *seq..seq + 1, 0);
             self.batch.delete(Cf::Msg, keys::msg(bucket, channel_number, *seq));
-            self.batch.put(Cf::Idx, keys::idx_tombstone(bucket, channel_number, *seq), Tombstone::Deleted(*message_id).encode());
+            self.batch.put(
+                Cf::Idx,
+                keys::idx_tombstone(bucket, channel_number, *seq),
+                Tombstone::Deleted(*message_id).encode(),
+            );
             self.overlay.mark_deleted(row.channel_number, *seq, *message_id);
             row.last_tombstone_seq = row.last_tombstone_seq.max(seq_u32(*seq));
             removed.insert(*seq);
@@ -102,8 +114,11 @@ impl Remover<'_> {
         if !removed.is_empty() {
             self.put_row(&key, row);
             self.overlay.change_row = deleted_records.map(|deleted_records| {
-                let (change, time_s, deleted) =
-                    (MessageChange::Delete, deleted_records.now_ms.div_euclid(1000), select_records(deleted_records.records, &removed));
+                let (change, time_s, deleted) = (
+                    MessageChange::Delete,
+                    deleted_records.now_ms.div_euclid(1000),
+                    select_records(deleted_records.records, &removed),
+                );
                 ChangeRow {
                     change,
                     time_s,
@@ -119,22 +134,31 @@ impl Remover<'_> {
         Ok(removed_response(removed.len() as u64))
     }
 
-    /// Removes a channel with all its messages, and returns how many. Raises `removed_seq_max` to the last sequence number of this channel. New temporary
-    /// channels begin after `removed_seq_max`, so old read positions do not apply to a new channel with the same id.
+    /// Removes a channel with all its messages, and returns how many. Raises `removed_seq_max` to the last sequence
+    /// number of this channel. New temporary channels begin after `removed_seq_max`, so old read positions do not apply
+    /// to a new channel with the same id.
     ///
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
-    pub(super) fn remove_channel(&mut self, removal: &RemoveChannel<'_>, removed_seq_max: &mut u64) -> Result<Bytes, StoreError> {
+    pub(super) fn remove_channel(
+        &mut self,
+        removal: &RemoveChannel<'_>,
+        removed_seq_max: &mut u64,
+    ) -> Result<Bytes, StoreError> {
         let found = self
             .find_channel(removal.channel_type, removal.channel_id)?
             .filter(|(.., row)| row.last_seq == removal.last_seq && !row.claimed);
         let Some((bucket, key, row)) = found else { return Ok(removed_response(0)) };
-        let (channel_number, removed) = (ChannelNumber(row.channel_number), self.count_below(bucket, &row, row.last_seq + 1)?);
+        let (channel_number, removed) =
+            (ChannelNumber(row.channel_number), self.count_below(bucket, &row, row.last_seq + 1)?);
         self.remove_rows(Cf::Msg, row.first_seq..row.last_seq + 1, |seq| keys::msg(bucket, channel_number, seq));
         for prefix in keys::idx_channel_prefixes(bucket, channel_number) {
             self.remove_index(row.channel_number, &prefix)?;
         }
-        removal.message_ids.iter().for_each(|channel_id| self.batch.delete(Cf::Idx, keys::idx_message_id(bucket, *channel_id)));
+        removal
+            .message_ids
+            .iter()
+            .for_each(|channel_id| self.batch.delete(Cf::Idx, keys::idx_message_id(bucket, *channel_id)));
         self.batch.delete(Cf::Chan, &key);
         mark_list_changed(self.batch, bucket, &row, &ChannelRow::default());
         self.cache.put(&key, ChannelRow::default());
@@ -159,8 +183,14 @@ impl Remover<'_> {
     }
 
     /// Bucket, key and row of a channel, if it belongs to this group and has messages.
-    fn find_channel(&mut self, channel_type: u8, id: &str) -> Result<Option<(Bucket, Vec<u8>, ChannelRow)>, StoreError> {
-        let Some(bucket) = check_channel(id).ok().filter(|bucket| bucket.index() % self.shard_and_count.1 == self.shard_and_count.0) else {
+    fn find_channel(
+        &mut self,
+        channel_type: u8,
+        id: &str,
+    ) -> Result<Option<(Bucket, Vec<u8>, ChannelRow)>, StoreError> {
+        let Some(bucket) =
+            check_channel(id).ok().filter(|bucket| bucket.index() % self.shard_and_count.1 == self.shard_and_count.0)
+        else {
             return Ok(None);
         };
         let key = keys::chan(bucket, channel_type, id.as_bytes());
@@ -219,7 +249,9 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let db = DataDb::open(dir.path(), &wk_store::Options::default()).expect("a database");
         let (bucket, channel_number) = (Bucket::for_key("t"), ChannelNumber(7));
-        let index_key = |n: u64| keys::idx_client_msg_no(bucket, channel_number, keys::ClientMsgHash { msg_no_hash: n, payload_hash: n });
+        let index_key = |n: u64| {
+            keys::idx_client_msg_no(bucket, channel_number, keys::ClientMsgHash { msg_no_hash: n, payload_hash: n })
+        };
         let row = ChannelRow { channel_number: 7, first_seq: 1, last_seq: 3, ..ChannelRow::default() };
         let mut batch = Batch::new();
         batch.put(Cf::Chan, keys::chan(bucket, 8, b"t"), row.encode());
@@ -232,8 +264,15 @@ mod tests {
         let overlay = &mut overlay;
         let cache = &mut cache;
         let trimmed = &mut trimmed;
-        let mut remover =
-            Remover { db: &db, batch: &mut batch, overlay, cache, trimmed, freed_bytes: &mut Vec::new(), shard_and_count: (0, 1) };
+        let mut remover = Remover {
+            db: &db,
+            batch: &mut batch,
+            overlay,
+            cache,
+            trimmed,
+            freed_bytes: &mut Vec::new(),
+            shard_and_count: (0, 1),
+        };
         let removal = RemoveChannel { channel_type: 8, channel_id: "t", last_seq: 3, message_ids: Vec::new() };
         assert_eq!(remover.remove_channel(&removal, &mut 0).expect("removed"), removed_response(3));
         assert!(!format!("{batch:?}").contains("DeleteRange"), "{batch:?}");

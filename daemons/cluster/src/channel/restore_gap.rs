@@ -1,9 +1,10 @@
 //! Gaps in the sequence numbers of channels after a restore.
 //!
-//! Clients keep messages, and request only those after their newest one. They may know messages that are newer than the backup. If the same sequence
-//! numbers were used again, these clients would never fetch the new messages. So the first message of each channel after a restore skips at least as
-//! many numbers as the channel may have used in the *lost time*, which is the time between the backup and the first start after the restore. [`gap_size`]
-//! calculates how many. The code reads no clock. It uses the time in the raft log entry, so all nodes get the same gap.
+//! Clients keep messages, and request only those after their newest one. They may know messages that are newer than the
+//! backup. If the same sequence numbers were used again, these clients would never fetch the new messages. So the first
+//! message of each channel after a restore skips at least as many numbers as the channel may have used in the *lost
+//! time*, which is the time between the backup and the first start after the restore. [`gap_size`] calculates how many.
+//! The code reads no clock. It uses the time in the raft log entry, so all nodes get the same gap.
 
 use std::ops::RangeInclusive;
 
@@ -18,25 +19,30 @@ use super::rows::{ChannelRow, decode};
 
 /// Minimum size of a gap.
 const GAP_MIN: u64 = 10_000;
-/// The gap grows by one for each such period of lost time. So if the same backup is restored again later, the second gap is larger than the first. It
-/// then also covers the numbers used after the first restore, if the channel got at most one message per second. Unit: ms.
+/// The gap grows by one for each such period of lost time. So if the same backup is restored again later, the second
+/// gap is larger than the first. It then also covers the numbers used after the first restore, if the channel got at
+/// most one message per second. Unit: ms.
 const LOST_MS_PER_SEQ: u64 = 1_000;
-/// The gap is at least this many times the usual number of messages in the lost time, but never above its maximum ([`GAP_MAX`]).
+/// The gap is at least this many times the usual number of messages in the lost time, but never above its maximum
+/// ([`GAP_MAX`]).
 const SAFETY_FACTOR: u64 = 10;
-/// Maximum size of a gap. The limit exists because the iOS SDK multiplies sequence numbers by 1,000 in 32 bits. Exception: if a channel usually gets
-/// more than 500,000 messages in the lost time, its gap is twice that usual number.
+/// Maximum size of a gap. The limit exists because the iOS SDK multiplies sequence numbers by 1,000 in 32 bits.
+/// Exception: if a channel usually gets more than 500,000 messages in the lost time, its gap is twice that usual
+/// number.
 const GAP_MAX: u64 = 1_000_000;
-/// Period after a restore in which new channels also begin with a gap: clients may know such a channel if it was created after the backup. The period
-/// is as long as the lost time, within these bounds. A longer period would harm the iOS SDK, which expects that a short chat begins with the sequence
-/// number 1: it shows an error when such a chat is opened without unread messages. Unit: ms.
+/// Period after a restore in which new channels also begin with a gap: clients may know such a channel if it was
+/// created after the backup. The period is as long as the lost time, within these bounds. A longer period would harm
+/// the iOS SDK, which expects that a short chat begins with the sequence number 1: it shows an error when such a chat
+/// is opened without unread messages. Unit: ms.
 const NEW_CHANNEL_WINDOW_MS: RangeInclusive<i64> = 86_400_000..=30 * 86_400_000;
-/// Younger channels count as this old when their usual message rate is calculated, because a few first messages give no reliable rate. Unit: ms.
+/// Younger channels count as this old when their usual message rate is calculated, because a few first messages give no
+/// reliable rate. Unit: ms.
 const AGE_MIN_MS: u64 = 3_600_000;
 /// Assumed age of a channel from the first release, whose row has no start time. Unit: ms.
 const AGE_DEFAULT_MS: u64 = 30 * 86_400_000;
 
-/// Number of sequence numbers that a channel skips after a restore. `lost_ms`: time from the backup to the first start; `expected_messages`: number of messages
-/// that the channel usually gets in that time.
+/// Number of sequence numbers that a channel skips after a restore. `lost_ms`: time from the backup to the first start;
+/// `expected_messages`: number of messages that the channel usually gets in that time.
 pub fn gap_size(lost_ms: u64, expected_messages: u64) -> u64 {
     let extra = (lost_ms / LOST_MS_PER_SEQ).max(expected_messages.saturating_mul(SAFETY_FACTOR));
     GAP_MIN.saturating_add(extra).min(GAP_MAX.max(expected_messages.saturating_mul(2)))
@@ -49,8 +55,8 @@ pub struct Restore {
     pub backup_ms: i64,
     /// Time of the first start after the restore. Unit: ms since 1970.
     pub restored_at_ms: i64,
-    /// Time that separates message ids. Ids in the backup contain an earlier time. Ids created after the restore contain this time or a later one.
-    /// Unit: ms since 1970.
+    /// Time that separates message ids. Ids in the backup contain an earlier time. Ids created after the restore
+    /// contain this time or a later one. Unit: ms since 1970.
     pub id_boundary_ms: i64,
     /// Last entry of the group that the backup contains.
     pub applied_index: u64,
@@ -63,9 +69,9 @@ impl Restore {
         u64::try_from(self.restored_at_ms - self.backup_ms).unwrap_or(0)
     }
 
-    /// Whether the newest message of a channel is from before this restore. Its stored time is too late if the clock was ahead, so the time in its id
-    /// is checked too. Imported messages keep their original time, so they may also count as older than the restore. This is intended, because
-    /// clients of the old server may know newer messages.
+    /// Whether the newest message of a channel is from before this restore. Its stored time is too late if the clock
+    /// was ahead, so the time in its id is checked too. Imported messages keep their original time, so they may also
+    /// count as older than the restore. This is intended, because clients of the old server may know newer messages.
     fn affects(&self, row: &ChannelRow) -> bool {
         row.last_time_ms < self.restored_at_ms || time_ms(row.last_message_id) < self.id_boundary_ms
     }
@@ -81,8 +87,8 @@ impl Restores {
         db.get(Cf::Sys, sys(SysKind::Restores, group))?.map_or(Ok(Self::default()), |value| Self::decode(&value))
     }
 
-    /// Adds a restore. If the first start after a restore is repeated, only the later start time is kept: until then, clients may have received
-    /// messages from the old node.
+    /// Adds a restore. If the first start after a restore is repeated, only the later start time is kept: until then,
+    /// clients may have received messages from the old node.
     pub fn add(&mut self, restore: Restore) {
         match self.0.last_mut().filter(|last| last.backup_ms == restore.backup_ms) {
             Some(last) => last.restored_at_ms = last.restored_at_ms.max(restore.restored_at_ms),
@@ -90,13 +96,19 @@ impl Restores {
         }
     }
 
-    /// Records that the cluster has lost messages, because a majority of its nodes restarted with outdated disks. For clients this has the same
-    /// effect as a restore. `at_ms`: time at which a node noticed it. Returns false if the loss is recorded already.
+    /// Records that the cluster has lost messages, because a majority of its nodes restarted with outdated disks. For
+    /// clients this has the same effect as a restore. `at_ms`: time at which a node noticed it. Returns false if the
+    /// loss is recorded already.
     pub fn record_loss(&mut self, at_ms: i64) -> bool {
         let is_new = self.0.iter().all(|restore| restore.restored_at_ms < at_ms);
         if is_new {
             // Keep `applied_index`: journal entries up to the last restored backup still count as delivered.
-            self.0.push(Restore { backup_ms: at_ms, restored_at_ms: at_ms, id_boundary_ms: 0, applied_index: self.applied_index() });
+            self.0.push(Restore {
+                backup_ms: at_ms,
+                restored_at_ms: at_ms,
+                id_boundary_ms: 0,
+                applied_index: self.applied_index(),
+            });
         }
         is_new
     }
@@ -106,15 +118,16 @@ impl Restores {
         self.0.last().map_or(0, |last| last.applied_index)
     }
 
-    /// Number that grows with each restore, even when the clock was set back. Clients that have stored a different number read all messages again,
-    /// because the restore may have undone edits. 0: the group was never restored.
+    /// Number that grows with each restore, even when the clock was set back. Clients that have stored a different
+    /// number read all messages again, because the restore may have undone edits. 0: the group was never restored.
     pub fn content_epoch(&self) -> u64 {
         let newest = self.0.iter().map(|restore| restore.restored_at_ms).max().unwrap_or(0);
         u64::try_from(newest).unwrap_or(0) + self.0.len() as u64
     }
 
-    /// Time to be stored for a channel that gets a message now. It is never earlier than any restore, because otherwise every further message would
-    /// cause another gap. All restores are compared, because the clock may have been ahead at an earlier one.
+    /// Time to be stored for a channel that gets a message now. It is never earlier than any restore, because otherwise
+    /// every further message would cause another gap. All restores are compared, because the clock may have been ahead
+    /// at an earlier one.
     pub fn clamp_time_ms(&self, now_ms: i64) -> i64 {
         self.0.iter().map(|restore| restore.restored_at_ms).fold(now_ms, i64::max)
     }
@@ -139,12 +152,12 @@ impl Restores {
     /// Gap before the first message of a new channel.
     #[must_use]
     pub fn gap_for_new_channel(&self, now_ms: i64) -> u64 {
-        // Clients may know a channel that was created after the backup, and then lost. If it was created soon after an earlier restore, it began
-        // after the gap of that restore. So the gaps of such earlier restores are added.
+        // Clients may know a channel that was created after the backup, and then lost. If it was created soon after an
+        // earlier restore, it began after the gap of that restore. So the gaps of such earlier restores are added.
         let (mut skipped, mut known_ms) = (0, now_ms);
         for restore in self.0.iter().rev() {
-            let window_ms =
-                (restore.restored_at_ms - restore.backup_ms).clamp(*NEW_CHANNEL_WINDOW_MS.start(), *NEW_CHANNEL_WINDOW_MS.end());
+            let window_ms = (restore.restored_at_ms - restore.backup_ms)
+                .clamp(*NEW_CHANNEL_WINDOW_MS.start(), *NEW_CHANNEL_WINDOW_MS.end());
             if known_ms >= restore.restored_at_ms.saturating_add(window_ms) {
                 break;
             }
@@ -245,7 +258,8 @@ mod tests {
     #[test]
     fn fast_clock_at_earlier_restore_causes_only_one_gap() {
         // The clock was correct again when the next backup was made.
-        let restores = Restores(vec![restore(NOW_MS, NOW_MS + 300 * DAY_MS), restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS)]);
+        let restores =
+            Restores(vec![restore(NOW_MS, NOW_MS + 300 * DAY_MS), restore(NOW_MS + DAY_MS, NOW_MS + DAY_MS + HOUR_MS)]);
         let now_ms = NOW_MS + 2 * DAY_MS;
         let before = row(NOW_MS - DAY_MS, NOW_MS - 1);
         let sent = ChannelRow { last_time_ms: restores.clamp_time_ms(now_ms), ..row(NOW_MS - DAY_MS, now_ms) };
@@ -265,9 +279,10 @@ mod tests {
     #[test]
     fn new_channels_get_a_gap_only_within_the_window() {
         let hour = |hours| NOW_MS + hours * HOUR_MS;
-        let restores = Restores(vec![restore(hour(0), hour(1)), restore(hour(22), hour(23)), restore(hour(100), hour(101))]);
-        // The third backup was made long after the second restore, so only the third gap counts. The second backup was made within a day of the first
-        // restore, so both gaps count.
+        let restores =
+            Restores(vec![restore(hour(0), hour(1)), restore(hour(22), hour(23)), restore(hour(100), hour(101))]);
+        // The third backup was made long after the second restore, so only the third gap counts. The second backup was
+        // made within a day of the first restore, so both gaps count.
         assert_eq!([101, 124, 125, 500].map(|hours| restores.gap_for_new_channel(hour(hours))), [13_600, 13_600, 0, 0]);
         let two = Restores(restores.0[..2].to_vec());
         assert_eq!([23, 46, 47].map(|hours| two.gap_for_new_channel(hour(hours))), [27_200, 27_200, 0]);

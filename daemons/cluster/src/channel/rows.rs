@@ -1,6 +1,7 @@
 //! Values of the rows of a channel group. Stored format: a version byte, then fixed little-endian fields.
 //!
-//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 3, journal rows 1 to 4). A row of an unknown version is an error.
+//! Golden vectors: `testdata/rows/v<N>` (channel rows 1 to 3, journal rows 1 to 4). A row of an unknown version is an
+//! error.
 
 use std::ops::Range;
 
@@ -65,7 +66,8 @@ pub struct ChannelRow {
     pub last_tombstone_seq: u32,
     /// Last senders. `None`: a row of version 1, which lacks this field and the two before it.
     pub senders: Option<RecentSenders>,
-    /// Time of the last edit of a message, even if that message is gone. It never decreases. 0: none. Unit: ms since 1970.
+    /// Time of the last edit of a message, even if that message is gone. It never decreases. 0: none. Unit: ms
+    /// since 1970.
     pub last_edit_ms: i64,
 }
 
@@ -98,7 +100,11 @@ impl ChannelRow {
 
     /// Decodes the row.
     pub fn decode(value: &[u8]) -> Result<Self, StoreError> {
-        let version = value.first().copied().filter(|version| [SENDERS_VERSION, EDITED_VERSION].contains(version)).unwrap_or(VERSION);
+        let version = value
+            .first()
+            .copied()
+            .filter(|version| [SENDERS_VERSION, EDITED_VERSION].contains(version))
+            .unwrap_or(VERSION);
         decode_version(value, version, "channel row", |reader| {
             let row = Self {
                 channel_number: reader.u64("number")?,
@@ -136,7 +142,8 @@ pub struct JournalItem {
     pub count: u32,
     /// Connection that sent each message, or 0. Empty: unknown.
     pub sender_conns: Vec<u64>,
-    /// For each message, the channel id as its sender wrote it. Set only if receivers cannot derive that id. Empty list: no message needs it.
+    /// For each message, the channel id as its sender wrote it. Set only if receivers cannot derive that id. Empty
+    /// list: no message needs it.
     pub external_ids: Vec<Box<str>>,
 }
 
@@ -264,7 +271,9 @@ pub fn decode_location(value: &[u8]) -> Result<(u64, u64), StoreError> {
 
 /// Decodes an index row by client number: the sequence number.
 pub fn decode_seq(value: &[u8]) -> Result<u64, StoreError> {
-    <[u8; 8]>::try_from(value).map(u64::from_be_bytes).map_err(|_| StoreError::Malformed { what: "client number index" })
+    <[u8; 8]>::try_from(value)
+        .map(u64::from_be_bytes)
+        .map_err(|_| StoreError::Malformed { what: "client number index" })
 }
 
 /// Sequence numbers without a message. They end at the number in the key of their index row.
@@ -372,7 +381,14 @@ mod tests {
 
     fn channel_row() -> ChannelRow {
         let (last_time_ms, last_message_id) = (1_700_000_000_123, 99);
-        ChannelRow { channel_number: 1, last_seq: 2, first_seq: 1, last_time_ms, last_message_id, ..ChannelRow::default() }
+        ChannelRow {
+            channel_number: 1,
+            last_seq: 2,
+            first_seq: 1,
+            last_time_ms,
+            last_message_id,
+            ..ChannelRow::default()
+        }
     }
 
     #[test]
@@ -380,7 +396,8 @@ mod tests {
         let mut senders = RecentSenders::default();
         assert_eq!(senders.record(LastSent { uid_hash: 7, seq: 1 }), None);
         assert_eq!(senders.record(LastSent { uid_hash: 8, seq: 2 }), None);
-        let row = ChannelRow { first_time_s: 1_700_000_000, last_tombstone_seq: 1, senders: Some(senders), ..channel_row() };
+        let row =
+            ChannelRow { first_time_s: 1_700_000_000, last_tombstone_seq: 1, senders: Some(senders), ..channel_row() };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v2/channel.hex").trim());
         assert_eq!(row.encode().len(), channel_row().encode().len() + 33, "extra bytes for two senders");
         assert_eq!(ChannelRow::decode(&row.encode()).expect("own row"), row);
@@ -391,7 +408,8 @@ mod tests {
 
     #[test]
     fn golden_channel_v3() {
-        let row = ChannelRow { senders: Some(RecentSenders::default()), last_edit_ms: 1_789_300_800_000, ..channel_row() };
+        let row =
+            ChannelRow { senders: Some(RecentSenders::default()), last_edit_ms: 1_789_300_800_000, ..channel_row() };
         assert_eq!(hex(&row.encode()), include_str!("../../testdata/rows/v3/channel.hex").trim());
         assert_eq!(ChannelRow::decode(&row.encode()).expect("own row"), row);
         for len in 0..row.encode().len() {
@@ -432,7 +450,12 @@ mod tests {
 
     #[test]
     fn golden_rows_of_imports_v2() {
-        let claimed = ChannelRow { claimed: true, last_tombstone_seq: 2, senders: Some(RecentSenders::default()), ..channel_row() };
+        let claimed = ChannelRow {
+            claimed: true,
+            last_tombstone_seq: 2,
+            senders: Some(RecentSenders::default()),
+            ..channel_row()
+        };
         let golden: Vec<&str> = include_str!("../../testdata/rows/v2/import.hex").lines().collect();
         assert_eq!([hex(&claimed.encode()), hex(&Tombstone::Skipped(7).encode())], *golden);
         assert_eq!(ChannelRow::decode(&claimed.encode()).expect("own row"), claimed);
@@ -452,7 +475,12 @@ mod tests {
     }
 
     fn item_with_external_ids() -> JournalItem {
-        JournalItem { channel_type: 11, channel_id: "ann@bot".into(), external_ids: vec!["bot".into(), "".into()], ..item() }
+        JournalItem {
+            channel_type: 11,
+            channel_id: "ann@bot".into(),
+            external_ids: vec!["bot".into(), "".into()],
+            ..item()
+        }
     }
 
     #[test]
@@ -474,6 +502,10 @@ mod tests {
                 assert!(decode_journal(&other).is_err());
             }
         }
-        assert!(ChannelRow::decode(b"").is_err() && CursorsRow::decode(&[1, 2]).is_err() && decode_location(&[0; 17]).is_err());
+        assert!(
+            ChannelRow::decode(b"").is_err()
+                && CursorsRow::decode(&[1, 2]).is_err()
+                && decode_location(&[0; 17]).is_err()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Last senders of a channel, stored in its row. In a personal chat this covers both users. In a group it covers the members who wrote most recently.
+//! Last senders of a channel, stored in its row. In a personal chat this covers both users. In a group it covers the
+//! members who wrote most recently.
 
 use bytes::BufMut;
 use wk_link::codec::{DecodeError, Reader};
@@ -20,8 +21,8 @@ pub struct LastSent {
 pub struct RecentSenders([LastSent; SENDERS_MAX]);
 
 impl RecentSenders {
-    /// Records the newest message of the channel. If its sender needs an entry and none is free, replaces the user who was silent for the longest
-    /// time, and returns that entry.
+    /// Records the newest message of the channel. If its sender needs an entry and none is free, replaces the user who
+    /// was silent for the longest time, and returns that entry.
     pub fn record(&mut self, newest: LastSent) -> Option<LastSent> {
         if let Some(entry) = self.0.iter_mut().find(|entry| entry.uid_hash == newest.uid_hash && entry.seq != 0) {
             entry.seq = newest.seq;

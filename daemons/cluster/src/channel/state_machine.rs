@@ -28,8 +28,8 @@ const FIRST_CHANNEL_NUMBER: u64 = 1;
 
 /// State machine of one channel group: messages, indexes, journal, cursors.
 ///
-/// INVARIANT: the result of a command depends only on the commands before it, never on how entries are batched. Cached rows are either written or
-/// part of the current batch.
+/// INVARIANT: the result of a command depends only on the commands before it, never on how entries are batched. Cached
+/// rows are either written or part of the current batch.
 #[derive(Debug)]
 pub struct ChannelMachine {
     placement: GroupPlacement,
@@ -64,8 +64,8 @@ struct State {
 }
 
 impl ChannelMachine {
-    /// Creates a state machine over `db`. `journal_head` receives the index of each journal row as soon as it can be read, and `newest_id` receives the ids
-    /// of stored messages.
+    /// Creates a state machine over `db`. `journal_head` receives the index of each journal row as soon as it can be
+    /// read, and `newest_id` receives the ids of stored messages.
     pub fn new(
         placement: GroupPlacement,
         db: DataDb,
@@ -93,7 +93,8 @@ impl ChannelMachine {
         }
     }
 
-    /// Reports the size of removed messages to `reclaim`. Every node applies the removal, so every node frees the space.
+    /// Reports the size of removed messages to `reclaim`. Every node applies the removal, so every node frees the
+    /// space.
     #[must_use]
     pub fn with_reclaim(self, reclaim: Reclaimer) -> Self {
         Self { reclaim: Some(reclaim), ..self }
@@ -109,12 +110,21 @@ impl ChannelMachine {
             Some(value) => decode_number(&value)?,
             None => FIRST_CHANNEL_NUMBER,
         };
-        let removed_seq_max =
-            self.db.get(Cf::Sys, keys::sys(SysKind::RemovedSeqMax, group))?.map_or(Ok(0), |value| decode_number(&value))?;
+        let removed_seq_max = self
+            .db
+            .get(Cf::Sys, keys::sys(SysKind::RemovedSeqMax, group))?
+            .map_or(Ok(0), |value| decode_number(&value))?;
         let (restores, cursors) = (Restores::load(&self.db, group)?, Cursors::load(&self.db, group)?);
         self.journal_head.send_replace(cursors.newest());
         self.newest_id.queue_scan(self.placement);
-        Ok(State { next_channel_number, stored_channel_number: next_channel_number, removed_seq_max, restores, cursors, newest_id: 0 })
+        Ok(State {
+            next_channel_number,
+            stored_channel_number: next_channel_number,
+            removed_seq_max,
+            restores,
+            cursors,
+            newest_id: 0,
+        })
     }
 
     fn apply_batch(&mut self, context: &ApplyContext, entries: &[Entry]) -> Result<Vec<Bytes>, MachineError> {
@@ -129,7 +139,10 @@ impl ChannelMachine {
                 Ok(command) => self.execute(&mut state, entry, command)?,
                 Err(CommandError::Malformed) => refusal_response(Refusal::rejected("command is broken")),
                 Err(CommandError::UnsupportedVersion(_)) => {
-                    return Err(MachineError { what: "command of a newer version: this node must be upgraded", source: None });
+                    return Err(MachineError {
+                        what: "command of a newer version: this node must be upgraded",
+                        source: None,
+                    });
                 }
             });
             if let Some(row) = self.overlay.change_row.take() {
@@ -161,9 +174,9 @@ impl ChannelMachine {
         let to_error = |what| move |error: StoreError| MachineError::new(what, error);
         let group = self.placement.group;
         match command {
-            Command::Append { now_ms, track_senders, frames } => {
-                self.append(state, entry, now_ms, track_senders, frames).map_err(to_error("read rows while applying an append"))
-            }
+            Command::Append { now_ms, track_senders, frames } => self
+                .append(state, entry, now_ms, track_senders, frames)
+                .map_err(to_error("read rows while applying an append")),
             Command::SaveCursors { changes, save_summary } => {
                 let response = self.save_cursors(state, entry.index, &changes);
                 if let Some(row) = save_summary.then(|| state.cursors.take_summary(entry.index)).flatten() {
@@ -179,22 +192,29 @@ impl ChannelMachine {
                     .remove_channel(&removal, &mut state.removed_seq_max)
                     .map_err(to_error("read rows while removing a channel"))?;
                 if state.removed_seq_max > previous {
-                    self.batch.put(Cf::Sys, keys::sys(SysKind::RemovedSeqMax, group), encode_number(state.removed_seq_max));
+                    self.batch.put(
+                        Cf::Sys,
+                        keys::sys(SysKind::RemovedSeqMax, group),
+                        encode_number(state.removed_seq_max),
+                    );
                 }
                 Ok(removed)
             }
             Command::Delete(delete, deleted) => {
                 self.remover().delete(&delete, deleted.as_ref()).map_err(to_error("read rows while deleting messages"))
             }
-            Command::Import(import) => {
-                self.writer(state, entry, 0, true).import(&import).map_err(to_error("read rows while importing messages"))
-            }
-            Command::Edit(edit) => {
-                self.writer(state, entry, edit.now_ms, true).edit(&edit).map_err(to_error("read rows while editing a message"))
-            }
-            Command::StreamEnd(end) => {
-                self.writer(state, entry, end.now_ms, true).end_stream(&end).map_err(to_error("read rows while ending a stream"))
-            }
+            Command::Import(import) => self
+                .writer(state, entry, 0, true)
+                .import(&import)
+                .map_err(to_error("read rows while importing messages")),
+            Command::Edit(edit) => self
+                .writer(state, entry, edit.now_ms, true)
+                .edit(&edit)
+                .map_err(to_error("read rows while editing a message")),
+            Command::StreamEnd(end) => self
+                .writer(state, entry, end.now_ms, true)
+                .end_stream(&end)
+                .map_err(to_error("read rows while ending a stream")),
             Command::RecordLoss { at_ms } => {
                 if state.restores.record_loss(at_ms) {
                     self.batch.put(Cf::Sys, keys::sys(SysKind::Restores, group), state.restores.encode());
@@ -205,7 +225,14 @@ impl ChannelMachine {
     }
 
     /// Stores the frames of one entry and its journal row.
-    fn append(&mut self, state: &mut State, entry: &Entry, now_ms: i64, track_senders: bool, frames: &[u8]) -> Result<Bytes, StoreError> {
+    fn append(
+        &mut self,
+        state: &mut State,
+        entry: &Entry,
+        now_ms: i64,
+        track_senders: bool,
+        frames: &[u8],
+    ) -> Result<Bytes, StoreError> {
         let mut writer = self.writer(state, entry, now_ms, track_senders);
         let (checked_frames, is_complete) = writer.decode_frames(frames);
         writer.prefetch(&checked_frames)?;
@@ -229,7 +256,13 @@ impl ChannelMachine {
         Ok(response.freeze())
     }
 
-    fn writer<'a>(&'a mut self, state: &'a mut State, entry: &'a Entry, now_ms: i64, track_senders: bool) -> MessageWriter<'a> {
+    fn writer<'a>(
+        &'a mut self,
+        state: &'a mut State,
+        entry: &'a Entry,
+        now_ms: i64,
+        track_senders: bool,
+    ) -> MessageWriter<'a> {
         MessageWriter {
             db: &self.db,
             batch: &mut self.batch,
@@ -259,7 +292,8 @@ impl ChannelMachine {
     }
 
     fn save_cursors(&mut self, state: &mut State, index: u64, changes: &[CursorChange<'_>]) -> Bytes {
-        let has_valid_name = |change: &CursorChange<'_>| !change.consumer.is_empty() && change.consumer.len() <= CONSUMER_NAME_BYTES_MAX;
+        let has_valid_name =
+            |change: &CursorChange<'_>| !change.consumer.is_empty() && change.consumer.len() <= CONSUMER_NAME_BYTES_MAX;
         if !changes.iter().all(has_valid_name) {
             return refusal_response(Refusal::rejected("consumer name is empty or too long"));
         }
@@ -305,7 +339,8 @@ impl StateMachine for ChannelMachine {
         self.state = None;
         self.cache.clear();
         // Notifies readers of the new end of the journal.
-        let state = self.take_state().map_err(|error| MachineError::new("load the state of a copied channel group", error))?;
+        let state =
+            self.take_state().map_err(|error| MachineError::new("load the state of a copied channel group", error))?;
         self.state = Some(state);
         Ok(())
     }

@@ -1,6 +1,6 @@
-//! Sequence numbers without a message: the message was deleted individually, or the number was skipped. Each deleted message has an index row.
-//! Numbers that were skipped together share one index row, whose key contains the last of them. So each number after the oldest kept message either
-//! has a message or belongs to an index row.
+//! Sequence numbers without a message: the message was deleted individually, or the number was skipped. Each deleted
+//! message has an index row. Numbers that were skipped together share one index row, whose key contains the last of
+//! them. So each number after the oldest kept message either has a message or belongs to an index row.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -12,11 +12,17 @@ use wk_types::Bucket;
 use super::rows::{ChannelRow, Tombstone};
 
 /// Maximum number of index rows that are read to calculate the gap after a restore.
-/// INVARIANT: the state machine uses this number, so it must be the same on all nodes. A change needs a new version of the command.
+/// INVARIANT: the state machine uses this number, so it must be the same on all nodes. A change needs a new version of
+/// the command.
 const RESTORE_SCAN_ROWS_MAX: usize = 1_000;
 
 /// Id of the message that had this sequence number, if it was deleted individually. Nothing else is known about it.
-pub(super) fn deleted_message_id(db: &DataDb, bucket: Bucket, row: &ChannelRow, seq: u64) -> Result<Option<i64>, StoreError> {
+pub(super) fn deleted_message_id(
+    db: &DataDb,
+    bucket: Bucket,
+    row: &ChannelRow,
+    seq: u64,
+) -> Result<Option<i64>, StoreError> {
     if seq > u64::from(row.last_tombstone_seq) {
         return Ok(None);
     }
@@ -35,9 +41,15 @@ pub(crate) fn count(db: &DataDb, bucket: Bucket, row: &ChannelRow, seqs: &Range<
     Ok(count)
 }
 
-/// Number of sequence numbers from `first_seq` on that have no message. Reads at most `rows_max` index rows, the newest first. This order ensures that the
-/// large gap of a restore is counted even if many deletions precede it.
-pub(crate) fn count_from(db: &DataDb, bucket: Bucket, row: &ChannelRow, first_seq: u64, rows_max: usize) -> Result<u64, StoreError> {
+/// Number of sequence numbers from `first_seq` on that have no message. Reads at most `rows_max` index rows, the newest
+/// first. This order ensures that the large gap of a restore is counted even if many deletions precede it.
+pub(crate) fn count_from(
+    db: &DataDb,
+    bucket: Bucket,
+    row: &ChannelRow,
+    first_seq: u64,
+    rows_max: usize,
+) -> Result<u64, StoreError> {
     let mut count = 0;
     let mut scanned = 0;
     let seqs = first_seq..row.last_seq + 1;
@@ -49,8 +61,9 @@ pub(crate) fn count_from(db: &DataDb, bucket: Bucket, row: &ChannelRow, first_se
     Ok(count)
 }
 
-/// Number of sequence numbers in `seqs` that have no message, according to the newest [`RESTORE_SCAN_ROWS_MAX`] index rows. `pending`: rows of the current batch,
-/// which are counted with the stored ones. Older deletions count as messages.
+/// Number of sequence numbers in `seqs` that have no message, according to the newest [`RESTORE_SCAN_ROWS_MAX`] index
+/// rows. `pending`: rows of the current batch, which are counted with the stored ones. Older deletions count as
+/// messages.
 pub(super) fn count_newest(
     db: &DataDb,
     bucket: Bucket,
@@ -73,13 +86,19 @@ pub(super) fn overlap(left: &Range<u64>, right: &Range<u64>) -> u64 {
     left.end.min(right.end).saturating_sub(left.start.max(right.start))
 }
 
-/// Sequence number of the oldest among the newest `count` messages. If the channel has fewer messages, returns its first kept sequence number.
+/// Sequence number of the oldest among the newest `count` messages. If the channel has fewer messages, returns its
+/// first kept sequence number.
 pub(crate) fn first_of_newest(db: &DataDb, bucket: Bucket, row: &ChannelRow, count: u64) -> Result<u64, StoreError> {
     first_of_newest_by(db, bucket, row, count, |_| true)
 }
 
 /// Like [`first_of_newest`], but individually deleted messages count as messages. Skipped numbers still do not count.
-pub(crate) fn first_of_newest_sent(db: &DataDb, bucket: Bucket, row: &ChannelRow, count: u64) -> Result<u64, StoreError> {
+pub(crate) fn first_of_newest_sent(
+    db: &DataDb,
+    bucket: Bucket,
+    row: &ChannelRow,
+    count: u64,
+) -> Result<u64, StoreError> {
     first_of_newest_by(db, bucket, row, count, |missing| missing.deleted_id().is_none())
 }
 
@@ -107,7 +126,8 @@ fn first_of_newest_by(
     Ok(end.saturating_sub(remaining).max(row.first_seq))
 }
 
-/// Passes each index row from `from` on to `on_tombstone`, with its sequence numbers, until `on_tombstone` returns false.
+/// Passes each index row from `from` on to `on_tombstone`, with its sequence numbers, until `on_tombstone` returns
+/// false.
 fn scan(
     db: &DataDb,
     bucket: Bucket,
@@ -121,11 +141,13 @@ fn scan(
         return Ok(());
     }
     let (key, mut result) = (|seq| keys::idx_tombstone(bucket, ChannelNumber(row.channel_number), seq), Ok(()));
-    db.scan(Cf::Idx, &key(from), &key(end), direction, |key, value| match (keys::idx_decode(key), Tombstone::decode(value)) {
-        (Some(IdxKey::Tombstone { seq, .. }), Ok(tombstone)) => on_tombstone(tombstone, tombstone.seqs(seq)),
-        (_, tombstone) => {
-            result = tombstone.and(Err(StoreError::Malformed { what: "key of sequences without a message" }));
-            false
+    db.scan(Cf::Idx, &key(from), &key(end), direction, |key, value| {
+        match (keys::idx_decode(key), Tombstone::decode(value)) {
+            (Some(IdxKey::Tombstone { seq, .. }), Ok(tombstone)) => on_tombstone(tombstone, tombstone.seqs(seq)),
+            (_, tombstone) => {
+                result = tombstone.and(Err(StoreError::Malformed { what: "key of sequences without a message" }));
+                false
+            }
         }
     })?;
     result
@@ -143,17 +165,27 @@ mod tests {
         let db = DataDb::open(folder.path(), &Options::default()).unwrap();
         let bucket = Bucket::for_key("g");
         // 3,000 deletions, then 10,000 skipped sequence numbers.
-        let row = ChannelRow { channel_number: 7, first_seq: 1, last_seq: 13_000, last_tombstone_seq: 13_000, ..ChannelRow::default() };
+        let row = ChannelRow {
+            channel_number: 7,
+            first_seq: 1,
+            last_seq: 13_000,
+            last_tombstone_seq: 13_000,
+            ..ChannelRow::default()
+        };
         let tombstone_at = |seq| if seq == 13_000 { Tombstone::Skipped(10_000) } else { Tombstone::Deleted(9) };
         for (stored, count) in [(0, 999), (1, 999), (2_500, 999), (3_001, 999)] {
             let seqs: Vec<u64> = (1..=3_000).chain([13_000]).collect();
             let mut batch = Batch::new();
-            seqs[..stored]
-                .iter()
-                .for_each(|seq| batch.put(Cf::Idx, keys::idx_tombstone(bucket, ChannelNumber(7), *seq), tombstone_at(*seq).encode()));
+            seqs[..stored].iter().for_each(|seq| {
+                batch.put(Cf::Idx, keys::idx_tombstone(bucket, ChannelNumber(7), *seq), tombstone_at(*seq).encode())
+            });
             db.write(&batch).unwrap();
             let pending = seqs[stored..].iter().map(|seq| tombstone_at(*seq).seqs(*seq));
-            assert_eq!(count_newest(&db, bucket, &row, &(1..13_001), pending).unwrap(), 10_000 + count, "{stored} are stored");
+            assert_eq!(
+                count_newest(&db, bucket, &row, &(1..13_001), pending).unwrap(),
+                10_000 + count,
+                "{stored} are stored"
+            );
         }
     }
 
@@ -163,15 +195,26 @@ mod tests {
         let db = DataDb::open(folder.path(), &Options::default()).unwrap();
         let (bucket, mut batch) = (Bucket::for_key("g"), Batch::new());
         // Messages: 1, 2, 4, 5, 16, 18 to 20.
-        for (seq, tombstone) in [(3, Tombstone::Deleted(9)), (15, Tombstone::Skipped(10)), (17, Tombstone::Deleted(9))] {
+        for (seq, tombstone) in [(3, Tombstone::Deleted(9)), (15, Tombstone::Skipped(10)), (17, Tombstone::Deleted(9))]
+        {
             batch.put(Cf::Idx, keys::idx_tombstone(bucket, ChannelNumber(7), seq), tombstone.encode());
         }
         db.write(&batch).unwrap();
-        let row = ChannelRow { channel_number: 7, first_seq: 1, last_seq: 20, last_tombstone_seq: 17, ..ChannelRow::default() };
+        let row = ChannelRow {
+            channel_number: 7,
+            first_seq: 1,
+            last_seq: 20,
+            last_tombstone_seq: 17,
+            ..ChannelRow::default()
+        };
         let count = |seqs| count(&db, bucket, &row, &seqs).unwrap();
         assert_eq!([1..21, 1..3, 3..4, 4..8, 8..12, 12..17, 16..17, 18..21].map(count), [12, 0, 1, 2, 4, 4, 0, 0]);
         let count = |(first_seq, rows)| count_from(&db, bucket, &row, first_seq, rows).unwrap();
-        assert_eq!([(1, 9), (1, 3), (1, 2), (8, 9), (16, 9), (18, 9)].map(count), [12, 12, 11, 9, 1, 0], "the newest rows count first");
+        assert_eq!(
+            [(1, 9), (1, 3), (1, 2), (8, 9), (16, 9), (18, 9)].map(count),
+            [12, 12, 11, 9, 1, 0],
+            "the newest rows count first"
+        );
         let first_seq = |messages| first_of_newest(&db, bucket, &row, messages).unwrap();
         assert_eq!([1, 3, 4, 5, 6, 7, 8, 99].map(first_seq), [20, 18, 16, 5, 4, 2, 1, 1]);
         let first_seq = |messages| first_of_newest_sent(&db, bucket, &row, messages).unwrap();

@@ -30,15 +30,17 @@ pub(crate) use import::check_import;
 /// Key by which a duplicate is recognized. `None`: it has no client number, so its id is used.
 fn dedup_key((message, bytes): &DecodedMessage<'_>) -> Option<ClientMsgHash> {
     let hash = || match original_payload_hash(message, bytes) {
-        Some(payload) => {
-            ClientMsgHash { msg_no_hash: ClientMsgHash::hash_msg_no(message.from_uid, message.client_msg_no), payload_hash: payload }
-        }
+        Some(payload) => ClientMsgHash {
+            msg_no_hash: ClientMsgHash::hash_msg_no(message.from_uid, message.client_msg_no),
+            payload_hash: payload,
+        },
         None => ClientMsgHash::for_message(message.from_uid, message.client_msg_no, message.payload),
     };
     (!message.client_msg_no.is_empty()).then(hash)
 }
 
-/// Whether two messages were sent with the same payload. If a hook has changed the payload, only the hash of the original is stored.
+/// Whether two messages were sent with the same payload. If a hook has changed the payload, only the hash of the
+/// original is stored.
 fn is_same_payload(first: &DecodedMessage<'_>, candidate: &DecodedMessage<'_>) -> bool {
     let sent_hash = |(message, bytes): &DecodedMessage<'_>| original_payload_hash(message, bytes);
     match (sent_hash(first), sent_hash(candidate)) {
@@ -50,7 +52,8 @@ fn is_same_payload(first: &DecodedMessage<'_>, candidate: &DecodedMessage<'_>) -
     }
 }
 
-/// Index rows and messages of the current batch. Reads look here first, so that the result of a command does not depend on where the batch began.
+/// Index rows and messages of the current batch. Reads look here first, so that the result of a command does not depend
+/// on where the batch began.
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
     /// (channel number, client number) → sequence.
@@ -61,7 +64,8 @@ pub(super) struct Overlay {
     messages: HashMap<(u64, u64), Bytes>,
     /// (channel number, sequence) → deleted message, or skipped numbers that end at this sequence.
     tombstones: BTreeMap<(u64, u64), Tombstone>,
-    /// (channel number, client number) → stored sequence, or `None` if there is none. Read in advance by [`MessageWriter::prefetch`].
+    /// (channel number, client number) → stored sequence, or `None` if there is none. Read in advance by
+    /// [`MessageWriter::prefetch`].
     prefetched: HashMap<(u64, ClientMsgHash), Option<u64>>,
     /// Encoded [`ChangeRow`](super::changes::ChangeRow) of the entry that is being applied.
     pub(super) change_row: Option<BytesMut>,
@@ -79,7 +83,11 @@ impl Overlay {
 
     /// Whether the batch has index rows of this channel.
     pub(super) fn has_channel(&self, channel_number: u64) -> bool {
-        let channels = self.seq_by_hash.keys().map(|(channel, _)| channel).chain(self.location_by_id.values().map(|(channel, _)| channel));
+        let channels = self
+            .seq_by_hash
+            .keys()
+            .map(|(channel, _)| channel)
+            .chain(self.location_by_id.values().map(|(channel, _)| channel));
         channels
             .chain(self.tombstones.keys().map(|(channel, _)| channel))
             .chain(self.messages.keys().map(|(channel, _)| channel))
@@ -96,7 +104,9 @@ impl Overlay {
 
     /// Ranges of sequence numbers without a message, from `from` on, one for each row of the current batch.
     fn tombstones(&self, channel_number: u64, from: u64) -> impl Iterator<Item = Range<u64>> {
-        self.tombstones.range((channel_number, from)..=(channel_number, u64::MAX)).map(|((_, last), tombstone)| tombstone.seqs(*last))
+        self.tombstones
+            .range((channel_number, from)..=(channel_number, u64::MAX))
+            .map(|((_, last), tombstone)| tombstone.seqs(*last))
     }
 
     /// Records that a message is deleted individually.
@@ -126,7 +136,8 @@ pub(super) fn mark_list_changed(batch: &mut Batch, bucket: Bucket, old: &Channel
 /// Decoded message with its bytes.
 pub(crate) type DecodedMessage<'f> = (Message<'f>, &'f [u8]);
 
-/// Frame that was checked without reading stored rows: its bucket, its messages, and the keys by which duplicates are recognized.
+/// Frame that was checked without reading stored rows: its bucket, its messages, and the keys by which duplicates are
+/// recognized.
 pub(super) struct CheckedFrame<'f> {
     frame: ChannelBatch<'f>,
     messages: Result<(Bucket, Vec<DecodedMessage<'f>>), Refusal>,
@@ -187,15 +198,19 @@ impl MessageWriter<'_> {
     ///
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
-    pub(super) fn write_frame(&mut self, checked: &CheckedFrame<'_>) -> Result<(ChannelResult, Option<JournalItem>), StoreError> {
+    pub(super) fn write_frame(
+        &mut self,
+        checked: &CheckedFrame<'_>,
+    ) -> Result<(ChannelResult, Option<JournalItem>), StoreError> {
         match &checked.messages {
             Ok((bucket, messages)) => self.write_messages(*bucket, &checked.frame, messages, &checked.hashes),
             Err(refusal) => Ok((ChannelResult::Refused(refusal.clone()), None)),
         }
     }
 
-    /// Prefetches rows in two batch reads: first the channel rows that are not cached, then the index rows of all client numbers. This saves a
-    /// separate read for each message. It is only an optimization: rows that are missing here are read later.
+    /// Prefetches rows in two batch reads: first the channel rows that are not cached, then the index rows of all
+    /// client numbers. This saves a separate read for each message. It is only an optimization: rows that are missing
+    /// here are read later.
     ///
     /// # Errors
     /// A read has failed.
@@ -277,7 +292,11 @@ impl MessageWriter<'_> {
             }
             row.last_seq += 1;
             row.last_message_id = message.message_id;
-            self.batch.put(Cf::Msg, keys::msg(bucket, ChannelNumber(row.channel_number), row.last_seq), encode_row(timestamp_s, bytes));
+            self.batch.put(
+                Cf::Msg,
+                keys::msg(bucket, ChannelNumber(row.channel_number), row.last_seq),
+                encode_row(timestamp_s, bytes),
+            );
             self.put_index(bucket, &row, message, bytes, hash);
             self.put_sender(bucket, &mut row, message.from_uid);
             stored.push(StoredAt { message_id: message.message_id, seq: row.last_seq, duplicate: false });
@@ -358,7 +377,13 @@ impl MessageWriter<'_> {
             self.restores.gap_for_new_channel(self.now_ms)
         } else if self.restores.affects(row) {
             let retained = row.first_seq..row.last_seq + 1;
-            let missing = count_newest(self.db, bucket, row, &retained, self.overlay.tombstones(row.channel_number, retained.start))?;
+            let missing = count_newest(
+                self.db,
+                bucket,
+                row,
+                &retained,
+                self.overlay.tombstones(row.channel_number, retained.start),
+            )?;
             self.restores.gap_for_channel(row, (retained.end - retained.start).saturating_sub(missing))
         } else {
             0
@@ -368,32 +393,50 @@ impl MessageWriter<'_> {
     }
 
     /// Writes the index row of a message: by client number if there is one, otherwise by id.
-    fn put_index(&mut self, bucket: Bucket, row: &ChannelRow, message: &Message<'_>, bytes: &[u8], hash: Option<ClientMsgHash>) {
+    fn put_index(
+        &mut self,
+        bucket: Bucket,
+        row: &ChannelRow,
+        message: &Message<'_>,
+        bytes: &[u8],
+        hash: Option<ClientMsgHash>,
+    ) {
         let (channel_number, seq) = (row.channel_number, row.last_seq);
         let Some(hash) = hash else {
-            self.batch.put(Cf::Idx, keys::idx_message_id(bucket, message.message_id), encode_location(channel_number, seq));
+            self.batch.put(
+                Cf::Idx,
+                keys::idx_message_id(bucket, message.message_id),
+                encode_location(channel_number, seq),
+            );
             self.overlay.location_by_id.insert((bucket.index(), message.message_id), (channel_number, seq));
             return;
         };
-        self.batch.put(Cf::Idx, keys::idx_client_msg_no(bucket, ChannelNumber(channel_number), hash), seq.to_be_bytes());
+        self.batch.put(
+            Cf::Idx,
+            keys::idx_client_msg_no(bucket, ChannelNumber(channel_number), hash),
+            seq.to_be_bytes(),
+        );
         self.overlay.seq_by_hash.insert((channel_number, hash), seq);
         // A possible duplicate with this client number is compared with these bytes.
         self.overlay.messages.insert((channel_number, seq), self.command.slice_ref(bytes));
     }
 
-    /// Records the sender of the newest message in the channel's row, which is written anyway. The row has space for four senders. A fifth one
-    /// replaces the oldest, which then gets an index row.
+    /// Records the sender of the newest message in the channel's row, which is written anyway. The row has space for
+    /// four senders. A fifth one replaces the oldest, which then gets an index row.
     fn put_sender(&mut self, bucket: Bucket, row: &mut ChannelRow, uid_hash: &str) {
         // Once a row stores senders, they are always kept up to date.
         if !self.track_senders && row.senders.is_none() {
             return;
         }
-        // Converts the row even if this sender is not recorded: the version of a row must not depend on whether it was read or cached.
+        // Converts the row even if this sender is not recorded: the version of a row must not depend on whether it was
+        // read or cached.
         let senders = row.senders.get_or_insert_default();
         if uid_hash.is_empty() || uid_hash == SYSTEM_UID {
             return;
         }
-        if let Some(evicted) = senders.record(LastSent { uid_hash: keys::hash_uid(uid_hash), seq: seq_u32(row.last_seq) }) {
+        if let Some(evicted) =
+            senders.record(LastSent { uid_hash: keys::hash_uid(uid_hash), seq: seq_u32(row.last_seq) })
+        {
             let key = keys::idx_sender_seq(bucket, ChannelNumber(row.channel_number), evicted.uid_hash);
             self.batch.put(Cf::Idx, key, u64::from(evicted.seq).to_be_bytes());
         }
@@ -413,7 +456,8 @@ impl MessageWriter<'_> {
         }
         let Some(hash) = hash else {
             let location = self.locate_by_id(bucket, message.message_id)?;
-            let in_channel = location.filter(|(channel_number, seq)| *channel_number == row.channel_number && *seq >= row.first_seq);
+            let in_channel =
+                location.filter(|(channel_number, seq)| *channel_number == row.channel_number && *seq >= row.first_seq);
             return Ok(in_channel.map(|(_, seq)| StoredAt { message_id: message.message_id, seq, duplicate: true }));
         };
         let channel_number = row.channel_number;
@@ -422,7 +466,8 @@ impl MessageWriter<'_> {
             None => match self.overlay.prefetched.get(&(channel_number, hash)) {
                 Some(seq) => *seq,
                 None => {
-                    let value = self.db.get(Cf::Idx, keys::idx_client_msg_no(bucket, ChannelNumber(channel_number), hash))?;
+                    let value =
+                        self.db.get(Cf::Idx, keys::idx_client_msg_no(bucket, ChannelNumber(channel_number), hash))?;
                     value.map(|value| decode_seq(&value)).transpose()?
                 }
             },
@@ -442,7 +487,9 @@ impl MessageWriter<'_> {
             return match_duplicate(bytes);
         }
         match self.db.get(Cf::Msg, keys::msg(bucket, ChannelNumber(channel_number), seq))? {
-            Some(value) => match_duplicate(decode_row(&value).map_err(|_| StoreError::Malformed { what: "message row" })?.1),
+            Some(value) => {
+                match_duplicate(decode_row(&value).map_err(|_| StoreError::Malformed { what: "message row" })?.1)
+            }
             None => Ok(None),
         }
     }

@@ -41,13 +41,17 @@ pub enum OpenError {
         #[source]
         source: io::Error,
     },
-    /// The data belong to a cluster of several nodes, but the configuration names no cluster. The other daemons need these settings.
-    #[error("this node belongs to a cluster of several: keep cluster.seed, cluster.initNodes or cluster.token in its configuration")]
+    /// The data belong to a cluster of several nodes, but the configuration names no cluster. The other daemons need
+    /// these settings.
+    #[error(
+        "this node belongs to a cluster of several: keep cluster.seed, cluster.initNodes or cluster.token in its \
+         configuration"
+    )]
     MissingPeerConfig,
     /// The data of this node belong to a different cluster than the node at `cluster.seed`.
     #[error(
-        "the node at cluster.seed {seed} belongs to another cluster than the data in {}. To join that cluster, start with an empty data folder. To serve \
-         these data alone, remove cluster.seed",
+        "the node at cluster.seed {seed} belongs to another cluster than the data in {}. To join that cluster, start \
+         with an empty data folder. To serve these data alone, remove cluster.seed",
         folder.display()
     )]
     ForeignSeed {
@@ -76,7 +80,8 @@ pub enum OpenError {
     #[error("bootstrap the cluster")]
     Bootstrap(#[source] ProposeError),
     /// `cluster.slotGroupCount` differs from the stored value, which cannot change after bootstrap.
-    #[error("cluster.slotGroupCount is {configured}, but the data in {} was made with {found}: it is fixed at bootstrap, set it back to {found}", folder.display())]
+    #[error("cluster.slotGroupCount is {configured}, but the data in {} was made with {found}: it is fixed at \
+        bootstrap, set it back to {found}", folder.display())]
     SlotGroupCount {
         /// Value in the configuration.
         configured: u16,

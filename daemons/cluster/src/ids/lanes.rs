@@ -1,7 +1,7 @@
 //! Ranges of message ids, called lanes. Each lane is leased to one process at a time. Pure functions.
 //!
-//! Each id contains a time and a lane. A lease covers only times that no earlier owner of the lane has leased. So no id is created twice, even if
-//! clocks are wrong or processes crash.
+//! Each id contains a time and a lane. A lease covers only times that no earlier owner of the lane has leased. So no id
+//! is created twice, even if clocks are wrong or processes crash.
 
 use bytes::{Buf, BufMut};
 use wk_store::StoreError;
@@ -44,8 +44,9 @@ pub struct Lanes {
 }
 
 impl Lanes {
-    /// Loads the stored table. The *ceiling* is the time from which on no ids exist. If the ceiling in the table differs from `ceiling_ms`, the last
-    /// program that ran was an earlier release, which updates only `ceiling_ms`. Then all lanes begin at `ceiling_ms`.
+    /// Loads the stored table. The *ceiling* is the time from which on no ids exist. If the ceiling in the table
+    /// differs from `ceiling_ms`, the last program that ran was an earlier release, which updates only `ceiling_ms`.
+    /// Then all lanes begin at `ceiling_ms`.
     ///
     /// # Errors
     /// The table has the wrong size.
@@ -116,7 +117,8 @@ impl Lanes {
 
     /// Returns a lane whose lease has ended by `from_ms`. If there is none, returns the lane whose lease ends first.
     fn pick_free_lane(&self, parity: usize, from_ms: i64) -> usize {
-        let preference = |(lane, row): &(usize, &Lane)| (Some(row.end_ms).filter(|end| *end > from_ms), lane % 2 != parity);
+        let preference =
+            |(lane, row): &(usize, &Lane)| (Some(row.end_ms).filter(|end| *end > from_ms), lane % 2 != parity);
         self.rows.iter().take(LANES).enumerate().min_by_key(preference).map_or(0, |(lane, _)| lane)
     }
 }

@@ -1,5 +1,6 @@
-//! Tracks the newest message id stored on this node, which is needed when a failover makes this node the serving node. The state machines report the ids
-//! of the entries that they apply. Rows stored before this process started are read once, in the background.
+//! Tracks the newest message id stored on this node, which is needed when a failover makes this node the serving node.
+//! The state machines report the ids of the entries that they apply. Rows stored before this process started are read
+//! once, in the background.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,7 +30,8 @@ struct Shared {
 }
 
 impl NewestId {
-    /// Adds a group with rows that this process has not applied itself, because the group was just opened or replaced by a snapshot.
+    /// Adds a group with rows that this process has not applied itself, because the group was just opened or replaced
+    /// by a snapshot.
     pub fn queue_scan(&self, placement: GroupPlacement) {
         self.shared.unscanned.lock().push_back(placement);
     }

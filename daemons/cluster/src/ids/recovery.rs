@@ -1,4 +1,5 @@
-//! Finds a safe start for new message ids when the existing ones are unknown: after a restore, or after the loss of the log.
+//! Finds a safe start for new message ids when the existing ones are unknown: after a restore, or after the loss of the
+//! log.
 
 use wk_store::{Cf, DataDb, Direction, Durability, GroupId, LogBackend, LogWrite, MetaTag, StoreError, keys};
 use wk_types::message_ids::{EPOCH_MS, SPAN_MS, time_ms};
@@ -6,10 +7,12 @@ use wk_types::{Bucket, MessageId};
 
 use crate::channel::rows::ChannelRow;
 
-/// Safety margin between the newest known time and new ids. Lost ids may have been created by a clock that was ahead. Unit: ms.
+/// Safety margin between the newest known time and new ids. Lost ids may have been created by a clock that was ahead.
+/// Unit: ms.
 const SAFETY_MARGIN_MS: u64 = 4_000;
 
-/// Returns a time later than that of all existing ids. `known_ceiling_ms`: last known ceiling, or 0; `newest_id`: newest known id, or 0. Unit: ms since 1970.
+/// Returns a time later than that of all existing ids. `known_ceiling_ms`: last known ceiling, or 0; `newest_id`:
+/// newest known id, or 0. Unit: ms since 1970.
 pub fn safe_start_ms(known_ceiling_ms: u64, newest_id: MessageId, now_ms: i64) -> u64 {
     // The clock is ignored if its time is outside the range of ids.
     let now_ms = u64::try_from(now_ms).ok().filter(|now_ms| *now_ms < EPOCH_MS + SPAN_MS).unwrap_or(0);
@@ -17,8 +20,14 @@ pub fn safe_start_ms(known_ceiling_ms: u64, newest_id: MessageId, now_ms: i64) -
     known_ceiling_ms.max(newest_ms).max(now_ms) + SAFETY_MARGIN_MS
 }
 
-/// Makes new ids larger than all ids known from the log and from the arguments (see [`safe_start_ms`]). Call it before anything else writes to the log.
-pub fn raise_ceiling(log: &dyn LogBackend, known_ceiling_ms: u64, newest_id: MessageId, now_ms: i64) -> Result<(), StoreError> {
+/// Makes new ids larger than all ids known from the log and from the arguments (see [`safe_start_ms`]). Call it before
+/// anything else writes to the log.
+pub fn raise_ceiling(
+    log: &dyn LogBackend,
+    known_ceiling_ms: u64,
+    newest_id: MessageId,
+    now_ms: i64,
+) -> Result<(), StoreError> {
     let ceiling = safe_start_ms(known_ceiling_ms.max(read_ceiling_ms(log)?), newest_id, now_ms);
     let mut write = LogWrite::new(GroupId(0), Durability::Synced);
     write.meta.push((MetaTag::IdCeiling, ceiling.to_be_bytes().to_vec().into()));

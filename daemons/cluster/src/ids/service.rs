@@ -28,12 +28,16 @@ impl IdService {
     /// # Errors
     /// The table cannot be read.
     pub fn open(node: NodeId, writer: LogWriter, backend: &dyn LogBackend) -> Result<Self, StoreError> {
-        let lanes = Lanes::load(node, recovery::read_ceiling_ms(backend)?, backend.meta(GroupId(0), MetaTag::IdLanes)?.as_deref())?;
+        let lanes = Lanes::load(
+            node,
+            recovery::read_ceiling_ms(backend)?,
+            backend.meta(GroupId(0), MetaTag::IdLanes)?.as_deref(),
+        )?;
         Ok(Self { lanes: Arc::new(Mutex::new(lanes)), writer })
     }
 
-    /// Returns the time from which on no ids exist. Blocks while a lease is being stored, so it must not be called on the runtime thread. Unit: ms
-    /// since 1970.
+    /// Returns the time from which on no ids exist. Blocks while a lease is being stored, so it must not be called on
+    /// the runtime thread. Unit: ms since 1970.
     pub fn ceiling_ms(&self) -> u64 {
         self.lanes.blocking_lock().ceiling_ms()
     }
@@ -55,7 +59,8 @@ impl IdService {
             return Err(Refusal::rejected("the lease has no owner"));
         }
         let mut lanes = self.lanes.lock().await;
-        let lease_request = LeaseRequest { owner: request.owner, parity: usize::from(request.side == 1), last_id: request.last };
+        let lease_request =
+            LeaseRequest { owner: request.owner, parity: usize::from(request.side == 1), last_id: request.last };
         let IdLease { first, end } = lanes.lease(lease_request, unix_ms());
         self.store(&lanes).await?;
         Ok(pb::AllocIdsReply { lease: Some(pb::IdLease { first, end }) })
@@ -71,7 +76,10 @@ impl IdService {
             // The error is ignored: it means that the caller is gone, and the table is stored anyway.
             let _ignored = on_done.send(result.is_ok());
         });
-        self.writer.submit(LogItem { write, done: Some(on_done) }).await.map_err(|_| Refusal::not_ready("log writer is stopped"))?;
+        self.writer
+            .submit(LogItem { write, done: Some(on_done) })
+            .await
+            .map_err(|_| Refusal::not_ready("log writer is stopped"))?;
         match result_rx.await {
             Ok(true) => Ok(()),
             _ => Err(Refusal::not_ready("log writer is stopped")),

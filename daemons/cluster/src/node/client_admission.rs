@@ -1,5 +1,6 @@
-//! Decides whether the gateway of this node may have clients while another node is the *serving node*, which does the work for the whole cluster.
-//! Clients are allowed while this node is connected to the serving node, or while the nodes choose a new serving node.
+//! Decides whether the gateway of this node may have clients while another node is the *serving node*, which does the
+//! work for the whole cluster. Clients are allowed while this node is connected to the serving node, or while the nodes
+//! choose a new serving node.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use super::reconciler::Reconciler;
 use crate::limits::UNREACHABLE_AFTER;
 use crate::peer::PeerStatus;
 
-/// Whether a majority of the voters has sent a message within `timeout`, or within an absence that the voter announced. A node that has never sent
-/// one counts as silent for `uptime`, the uptime of this process.
+/// Whether a majority of the voters has sent a message within `timeout`, or within an absence that the voter announced.
+/// A node that has never sent one counts as silent for `uptime`, the uptime of this process.
 fn reaches_majority(
     members: &Members,
     local_id: NodeId,
@@ -30,10 +31,13 @@ fn reaches_majority(
     voters.iter().filter(|id| **id == local_id || is_alive(**id)).count() > voters.len() / 2
 }
 
-/// Whether the serving node has begun its work, and this node has applied all entries of the node group that the serving node has applied. A missing
-/// entry could declare the clients of this node lost. `applied`: last entry of the node group that was applied here.
+/// Whether the serving node has begun its work, and this node has applied all entries of the node group that the
+/// serving node has applied. A missing entry could declare the clients of this node lost. `applied`: last entry of the
+/// node group that was applied here.
 fn is_serving_node_ready(PeerStatus { last_state: state, silence, .. }: &PeerStatus, applied: u64) -> bool {
-    let is_ready = |state: &State| state.table.is_some() && !state.begins && state.applied.first().is_none_or(|last| *last <= applied);
+    let is_ready = |state: &State| {
+        state.table.is_some() && !state.begins && state.applied.first().is_none_or(|last| *last <= applied)
+    };
     silence.is_some_and(|silence| silence < UNREACHABLE_AFTER) && state.as_ref().is_some_and(is_ready)
 }
 
@@ -44,8 +48,8 @@ fn delivers_to(serving_state: &State, local_id: NodeId, gateway: Incarnation) ->
 }
 
 impl Reconciler {
-    /// Whether a majority of the voters has sent a message within `timeout`. A node that has never sent one counts as silent for `uptime`, the uptime of
-    /// this process.
+    /// Whether a majority of the voters has sent a message within `timeout`. A node that has never sent one counts as
+    /// silent for `uptime`, the uptime of this process.
     pub fn reaches_majority(&self, timeout: Duration, uptime: Duration) -> bool {
         let local = self.local();
         reaches_majority(&local.cluster_state.members(), local.node, |id| self.links().peer_status(id), timeout, uptime)
@@ -56,7 +60,10 @@ impl Reconciler {
         let local = self.local();
         let serving_node = local.cluster_state.members().serving_node();
         serving_node.is_some_and(|serving_node| {
-            is_serving_node_ready(&self.links().peer_status(serving_node), local.node_group.status().applied.unwrap_or(0))
+            is_serving_node_ready(
+                &self.links().peer_status(serving_node),
+                local.node_group.status().applied.unwrap_or(0),
+            )
         })
     }
 
@@ -95,7 +102,13 @@ mod tests {
                 last_state: Some(State { back_within_ms: absence_s * 1_000, ..State::default() }),
                 ..PeerStatus::default()
             };
-            reaches_majority(&Members::sample(count), LOCAL_ID, status_of, Duration::from_secs(5), Duration::from_secs(uptime_s))
+            reaches_majority(
+                &Members::sample(count),
+                LOCAL_ID,
+                status_of,
+                Duration::from_secs(5),
+                Duration::from_secs(uptime_s),
+            )
         };
         assert!(has_majority(3, &[60, 1], 0, 60), "one of the others is enough");
         assert!(has_majority(3, &[5, 5], 0, 60) && !has_majority(3, &[6, 6], 0, 60));
@@ -107,8 +120,13 @@ mod tests {
     #[test]
     fn clients_are_admitted_only_after_node_group_catches_up() {
         let status = |starting, silent_ms| {
-            let state = State { table: Some(Table::default()), begins: starting, applied: vec![9, 70], ..State::default() };
-            PeerStatus { last_state: Some(state), silence: Some(Duration::from_millis(silent_ms)), ..PeerStatus::default() }
+            let state =
+                State { table: Some(Table::default()), begins: starting, applied: vec![9, 70], ..State::default() };
+            PeerStatus {
+                last_state: Some(state),
+                silence: Some(Duration::from_millis(silent_ms)),
+                ..PeerStatus::default()
+            }
         };
         assert!(is_serving_node_ready(&status(false, 100), 9) && !is_serving_node_ready(&status(false, 100), 8));
         assert!(

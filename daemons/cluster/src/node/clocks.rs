@@ -12,19 +12,22 @@ use crate::peer::PeerStatus;
 pub struct ClockOffsets(Vec<(NodeId, i64)>);
 
 impl ClockOffsets {
-    /// Collects the clocks of node `local_id` and of the `peers`. A node that has just failed still counts, because it may decide which of the two
-    /// remaining clocks is wrong.
+    /// Collects the clocks of node `local_id` and of the `peers`. A node that has just failed still counts, because it
+    /// may decide which of the two remaining clocks is wrong.
     pub fn new(local_id: NodeId, peers: impl Iterator<Item = (NodeId, PeerStatus)>) -> Self {
         // UNTIL 0.5: a cluster daemon of 0.3 reports the time 0 while it starts.
         let has_time = |peer: &PeerStatus| peer.last_state.as_ref().is_none_or(|state| state.unix_ms != 0);
-        let known = peers.filter(|(_, peer)| has_time(peer) && peer.silence.unwrap_or(Duration::MAX) < CLOCK_SAMPLE_TTL);
+        let known =
+            peers.filter(|(_, peer)| has_time(peer) && peer.silence.unwrap_or(Duration::MAX) < CLOCK_SAMPLE_TTL);
         Self(known.map(|(node, peer)| (node, peer.clock_offset_ms)).chain([(local_id, 0)]).collect())
     }
 
     /// Whether the clock of a node differs from all others, while at least two of those agree.
     pub fn is_outlier(&self, node: NodeId) -> bool {
         let agrees_with_any = |node: NodeId, offset_ms: i64| {
-            self.0.iter().any(|(id, other_ms)| *id != node && offset_ms.abs_diff(*other_ms) <= CLOCK_SKEW_MS_MAX.unsigned_abs())
+            self.0
+                .iter()
+                .any(|(id, other_ms)| *id != node && offset_ms.abs_diff(*other_ms) <= CLOCK_SKEW_MS_MAX.unsigned_abs())
         };
         self.0.iter().any(|(id, offset_ms)| *id == node && !agrees_with_any(*id, *offset_ms))
             && self.0.iter().any(|(id, offset_ms)| agrees_with_any(*id, *offset_ms))
@@ -52,7 +55,8 @@ mod tests {
 
     #[test]
     fn clock_is_outlier_only_if_others_agree() {
-        let outliers = |peers: &[(i64, u64)]| (1..=5).filter(|node| offsets(peers).is_outlier(NodeId(*node))).collect::<Vec<_>>();
+        let outliers =
+            |peers: &[(i64, u64)]| (1..=5).filter(|node| offsets(peers).is_outlier(NodeId(*node))).collect::<Vec<_>>();
         assert_eq!(outliers(&[(900, 0), (-900, 0)]), [0; 0]);
         assert_eq!(outliers(&[(0, 0), (-5_000, 0)]), [3]);
         assert_eq!(outliers(&[(5_000, 0), (5_100, 0)]), [1]);
@@ -65,7 +69,9 @@ mod tests {
     #[test]
     fn small_skew_does_not_pause_retention() {
         assert!(
-            !offsets(&[]).has_large_skew() && !offsets(&[(5_000, 0)]).has_large_skew() && !offsets(&[(300_000, 86_400)]).has_large_skew()
+            !offsets(&[]).has_large_skew()
+                && !offsets(&[(5_000, 0)]).has_large_skew()
+                && !offsets(&[(300_000, 86_400)]).has_large_skew()
         );
         assert!(offsets(&[(0, 0), (-300_000, 0)]).has_large_skew());
     }

@@ -1,5 +1,5 @@
-//! Refuses to create a new node in an empty folder when another folder has data that the operator may have meant. Otherwise a wrong key in the
-//! configuration would hide these data.
+//! Refuses to create a new node in an empty folder when another folder has data that the operator may have meant.
+//! Otherwise a wrong key in the configuration would hide these data.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,8 @@ use crate::config::Config;
 pub enum EmptyFolderError {
     /// Another folder has data. `rootDir: DIR` stores them in `DIR/data`, but `--data DIR` stores them in `DIR`.
     #[error(
-        "the data folder {} is empty, but {} has the data of a node: start it with `dataDir: {}`, or move these data away to begin a new one",
+        "the data folder {} is empty, but {} has the data of a node: start it with `dataDir: {}`, or move these data \
+         away to begin a new one",
         empty.display(), found.display(), found.display()
     )]
     DataElsewhere {
@@ -25,7 +26,8 @@ pub enum EmptyFolderError {
         found: PathBuf,
     },
     /// A restore was interrupted before it moved the data to their place.
-    #[error("a restore into {} was interrupted: call `wkctl restore` again, or remove {RESTORE_TEMP_DIR} there to begin a new node", folder.display())]
+    #[error("a restore into {} was interrupted: call `wkctl restore` again, or remove {RESTORE_TEMP_DIR} there to \
+        begin a new node", folder.display())]
     RestoreInterrupted {
         /// The data folder.
         folder: PathBuf,
@@ -34,7 +36,9 @@ pub enum EmptyFolderError {
 
 /// Whether there was never a node in this folder.
 pub(crate) fn is_fresh(config: &Config) -> bool {
-    !has_data(&config.backup_files.data_dir) && !Identity::exists(&config.folder) && !config.folder.join("data").exists()
+    !has_data(&config.backup_files.data_dir)
+        && !Identity::exists(&config.folder)
+        && !config.folder.join("data").exists()
 }
 
 /// Refuses a new node if a folder has data that a slightly different configuration would use.
@@ -44,8 +48,9 @@ pub(crate) fn check_no_other_data(paths: &ExtraFiles) -> Result<(), EmptyFolderE
         return Err(EmptyFolderError::RestoreInterrupted { folder: data_dir.clone() });
     }
     // If `rootDir` is not set, only the subfolder `data_dir` of the data folder is checked.
-    let root_candidates =
-        Some(root_dir).filter(|root_dir| !root_dir.as_os_str().is_empty()).map(|root_dir| [root_dir.clone(), root_dir.join("data")]);
+    let root_candidates = Some(root_dir)
+        .filter(|root_dir| !root_dir.as_os_str().is_empty())
+        .map(|root_dir| [root_dir.clone(), root_dir.join("data")]);
     let mut candidates = std::iter::once(data_dir.join("data")).chain(root_candidates.into_iter().flatten());
     match candidates.find(|folder| folder != data_dir && has_data(folder) && !is_in_use(folder)) {
         Some(found) => Err(EmptyFolderError::DataElsewhere { empty: data_dir.clone(), found }),
@@ -119,7 +124,8 @@ mod tests {
     fn interrupted_restore_blocks_a_new_node() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("data").join(RESTORE_TEMP_DIR)).unwrap();
-        let refusal = check_no_other_data(&paths_for(&format!("rootDir: {}", dir.path().display()))).unwrap_err().to_string();
+        let refusal =
+            check_no_other_data(&paths_for(&format!("rootDir: {}", dir.path().display()))).unwrap_err().to_string();
         assert!(refusal.contains("wkctl restore"), "{refusal}");
     }
 }

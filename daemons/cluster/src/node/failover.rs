@@ -1,13 +1,14 @@
 //! Chooses the *serving node*, which does the work for the whole cluster, and replaces it when it is lost.
 //!
-//! The serving node leads all raft groups. When it is silent, the others elect new leaders. The leader of the node group then proposes the next
-//! serving node. The proposal is an entry of the raft log, so all nodes agree on it. Such an entry also moves the work away from a node that is alive
-//! but was drained by an operator.
+//! The serving node leads all raft groups. When it is silent, the others elect new leaders. The leader of the node
+//! group then proposes the next serving node. The proposal is an entry of the raft log, so all nodes agree on it. Such
+//! an entry also moves the work away from a node that is alive but was drained by an operator.
 //!
-//! No acknowledged message is lost, because each new leader has it in its log. The old node can store nothing more, because it no longer leads any
-//! group.
+//! No acknowledged message is lost, because each new leader has it in its log. The old node can store nothing more,
+//! because it no longer leads any group.
 //!
-//! Only the list of members is stored. Each node regularly compares it with the leaders of the groups, and makes the next step.
+//! Only the list of members is stored. Each node regularly compares it with the leaders of the groups, and makes the
+//! next step.
 
 mod candidates;
 
@@ -27,8 +28,9 @@ use super::members::{Member, MemberChange, Members};
 use super::reconciler::{LocalNode, Reconciler, can_lead_now, is_caught_up};
 use crate::ids::IdService;
 use crate::limits::{
-    ANNOUNCE_STOP_TIMEOUT, CAMPAIGN_RETRY_DELAY, CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT, FAILOVER_POLL_INTERVAL, LEADERLESS_TIMEOUT,
-    MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, NO_QUORUM_LEASES, PEER_STATE_INTERVAL, RESTART_GRACE, STALL_THRESHOLD,
+    ANNOUNCE_STOP_TIMEOUT, CAMPAIGN_RETRY_DELAY, CANNOT_LEAD_TIMEOUT, CLOCK_SKEW_TIMEOUT, FAILOVER_POLL_INTERVAL,
+    LEADERLESS_TIMEOUT, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, NO_QUORUM_LEASES, PEER_STATE_INTERVAL,
+    RESTART_GRACE, STALL_THRESHOLD,
 };
 use candidates::{CampaignScope, Defects, campaign_scope, is_late, is_lost, leader_timeout, successors};
 
@@ -52,8 +54,8 @@ pub struct Failover {
 struct TermProgress {
     /// Serving term in which this node serves.
     serving_term: Option<u64>,
-    /// Groups that this node is confirmed to lead, with all earlier entries applied. They are collected one by one, because on a busy machine there
-    /// may be no moment in which all are confirmed.
+    /// Groups that this node is confirmed to lead, with all earlier entries applied. They are collected one by one,
+    /// because on a busy machine there may be no moment in which all are confirmed.
     confirmed_groups: HashSet<GroupId>,
 }
 
@@ -72,11 +74,13 @@ struct MonitorState {
     lost_since: Option<Instant>,
     /// Groups without a living leader.
     leaderless: HashMap<GroupId, LeaderlessGroup>,
-    /// Groups whose leadership this node has begun to transfer. They accept no more writes here, so the transfer must be completed.
+    /// Groups whose leadership this node has begun to transfer. They accept no more writes here, so the transfer must
+    /// be completed.
     transferring: HashSet<GroupId>,
     /// Time since which this node has led the node group while another node is the serving node.
     leading_since: Option<Instant>,
-    /// When this process first saw each member. Silence is counted from then on, so that a new member does not count as lost at once.
+    /// When this process first saw each member. Silence is counted from then on, so that a new member does not count as
+    /// lost at once.
     first_seen: HashMap<NodeId, Instant>,
     /// Lost nodes whose clients were already declared lost.
     declared_lost: HashSet<NodeId>,
@@ -113,7 +117,9 @@ impl Failover {
         let LocalNode { node: local_id, gate, .. } = self.local();
         let cannot_store = match id == *local_id {
             true => gate.outage_reason().is_some(),
-            false => self.reconciler.links().peer_status(id).last_state.is_some_and(|state| !state.cannot_store.is_empty()),
+            false => {
+                self.reconciler.links().peer_status(id).last_state.is_some_and(|state| !state.cannot_store.is_empty())
+            }
         };
         let is_drained = members.get(id).is_some_and(|member| member.drained);
         Defects { cannot_store, is_drained, has_wrong_clock: self.reconciler.clock_offsets().is_outlier(id) }
@@ -142,7 +148,10 @@ impl Failover {
     pub async fn prefetch_newest_id(self, stop: CancellationToken) {
         let LocalNode { shards, cluster_state, .. } = self.local();
         while stop.run_until_cancelled(sleep(PEER_STATE_INTERVAL)).await.is_some() {
-            while shards.newest_id().has_unscanned() && cluster_state.members().serving_node().is_some() && !stop.is_cancelled() {
+            while shards.newest_id().has_unscanned()
+                && cluster_state.members().serving_node().is_some()
+                && !stop.is_cancelled()
+            {
                 let shards = shards.clone();
                 if !matches!(spawn_blocking(move || shards.newest_id().scan_next(shards.db())).await, Ok(Ok(_))) {
                     // The failover itself retries this, and logs the error.
@@ -165,18 +174,23 @@ impl Failover {
         }
         let first_seen = monitor.first_seen.clone();
         let uptime_of = |id: NodeId| first_seen.get(&id).unwrap_or(&started).elapsed();
-        let is_serving_late = serving_node != *local_id && is_late(&self.reconciler.links().peer_status(serving_node), self.lease);
-        // A late node that leads the node group keeps its serving term. The others only campaign in the groups that it could not win, and hand them back.
+        let is_serving_late =
+            serving_node != *local_id && is_late(&self.reconciler.links().peer_status(serving_node), self.lease);
+        // A late node that leads the node group keeps its serving term. The others only campaign in the groups that it
+        // could not win, and hand them back.
         let too_late = is_serving_late && !self.is_led_by(node_group, serving_node).await;
         let is_node_lost = |id: NodeId| {
             id != *local_id
-                && (is_lost(&self.reconciler.links().peer_status(id), self.lease, uptime_of(id)) || (too_late && id == serving_node))
+                && (is_lost(&self.reconciler.links().peer_status(id), self.lease, uptime_of(id))
+                    || (too_late && id == serving_node))
         };
         monitor.transferring.retain(|id| groups.iter().any(|group| group.id() == *id && group.is_leader()));
         let is_serving_lost = is_node_lost(serving_node);
-        monitor.lost_since = (is_serving_lost || is_serving_late).then(|| monitor.lost_since.unwrap_or_else(Instant::now));
+        monitor.lost_since =
+            (is_serving_lost || is_serving_late).then(|| monitor.lost_since.unwrap_or_else(Instant::now));
         let defects_of = |id: NodeId| self.defects_of(&members, id);
-        monitor.clock_wrong_since = defects_of(*local_id).has_wrong_clock.then(|| monitor.clock_wrong_since.unwrap_or_else(Instant::now));
+        monitor.clock_wrong_since =
+            defects_of(*local_id).has_wrong_clock.then(|| monitor.clock_wrong_since.unwrap_or_else(Instant::now));
         let successors = successors(&members, |id| !is_node_lost(id), defects_of);
         let scope = if serving_node == *local_id {
             CampaignScope::All
@@ -186,7 +200,9 @@ impl Failover {
         let mut leaderless = Vec::new();
         for group in &groups {
             let leader = group.leader();
-            if leader.is_none_or(is_node_lost) || (leader != Some(*local_id) && self.has_stopped_leading(group, leader).await) {
+            if leader.is_none_or(is_node_lost)
+                || (leader != Some(*local_id) && self.has_stopped_leading(group, leader).await)
+            {
                 leaderless.push(group.clone());
             }
         }
@@ -194,9 +210,10 @@ impl Failover {
         if serving_node == *local_id {
             monitor.leading_since = None;
             if let Some(successor) = successors.first() {
-                // This node has begun to transfer these groups, so they accept no writes here. Complete the transfer first. The other node then hands
-                // the groups back.
-                let stuck: Vec<Group> = groups.iter().filter(|group| monitor.transferring.contains(&group.id())).cloned().collect();
+                // This node has begun to transfer these groups, so they accept no writes here. Complete the transfer
+                // first. The other node then hands the groups back.
+                let stuck: Vec<Group> =
+                    groups.iter().filter(|group| monitor.transferring.contains(&group.id())).cloned().collect();
                 transfer_leadership(stuck, *successor, monitor).await;
             }
             self.declare_sessions_lost(&members, is_node_lost, monitor).await;
@@ -225,8 +242,14 @@ impl Failover {
         }
     }
 
-    /// Declares the clients of a silent node lost, so that the cluster no longer waits for them. The node learns of it when it is back.
-    async fn declare_sessions_lost(&self, members: &Members, is_node_lost: impl Fn(NodeId) -> bool, monitor: &mut MonitorState) {
+    /// Declares the clients of a silent node lost, so that the cluster no longer waits for them. The node learns of it
+    /// when it is back.
+    async fn declare_sessions_lost(
+        &self,
+        members: &Members,
+        is_node_lost: impl Fn(NodeId) -> bool,
+        monitor: &mut MonitorState,
+    ) {
         monitor.declared_lost.retain(|id| is_node_lost(*id));
         monitor.suspects.retain(|id, _| is_node_lost(*id));
         let now = Instant::now();
@@ -236,13 +259,14 @@ impl Failover {
             Duration::ZERO
         };
         let mut is_due = |id: NodeId| is_node_lost(id) && *monitor.suspects.entry(id).or_insert(now + grace) <= now;
-        let silent_member = members.list().iter().find(|member| is_due(member.id) && !monitor.declared_lost.contains(&member.id));
+        let silent_member =
+            members.list().iter().find(|member| is_due(member.id) && !monitor.declared_lost.contains(&member.id));
         let Some(Member { id, session_losses, .. }) = silent_member else { return };
-        // Propose this even if the clients already seem to be declared lost. The node's last state may not have arrived, so the node may have new
-        // clients.
+        // Propose this even if the clients already seem to be declared lost. The node's last state may not have
+        // arrived, so the node may have new clients.
         let change = MemberChange::LoseSessions { node: *id, session_losses: session_losses + 1 };
-        // Without a majority the proposal gets no answer. The timeout keeps it from delaying elections. If it succeeds later, it still counts only
-        // once.
+        // Without a majority the proposal gets no answer. The timeout keeps it from delaying elections. If it succeeds
+        // later, it still counts only once.
         match timeout(self.lease, self.local().node_group.propose(change.encode())).await {
             Ok(Ok(_)) => tracing::warn!(node = %id, "a node is silent: the others go on without its clients"),
             _ => return tracing::debug!(node = %id, "clients not declared lost yet, will retry"),
@@ -250,10 +274,12 @@ impl Failover {
         monitor.declared_lost.insert(*id);
     }
 
-    /// Whether the last known leader of a group is alive, but no longer leads. This happens if it lacks entries after a restart, because the other
-    /// nodes then do not elect it.
+    /// Whether the last known leader of a group is alive, but no longer leads. This happens if it lacks entries after a
+    /// restart, because the other nodes then do not elect it.
     async fn has_stopped_leading(&self, group: &Group, leader: Option<NodeId>) -> bool {
-        let Some(limit) = leader.and_then(|leader| leader_timeout(&self.reconciler.links().peer_status(leader), self.lease)) else {
+        let Some(limit) =
+            leader.and_then(|leader| leader_timeout(&self.reconciler.links().peer_status(leader), self.lease))
+        else {
             return false;
         };
         leader_silence(group).await.is_some_and(|silence| silence > limit)
@@ -268,15 +294,20 @@ impl Failover {
         let LocalNode { node: local_id, gate, .. } = self.local();
         let (is_leaving, is_drained) = (self.leaving(), members.get(*local_id).is_some_and(|member| member.drained));
         let has_wrong_clock = monitor.clock_wrong_since.is_some_and(|since| since.elapsed() > CLOCK_SKEW_TIMEOUT);
-        let local_defects =
-            Defects { cannot_store: is_leaving || gate.should_fail_over(), is_drained: is_leaving || is_drained, has_wrong_clock };
+        let local_defects = Defects {
+            cannot_store: is_leaving || gate.should_fail_over(),
+            is_drained: is_leaving || is_drained,
+            has_wrong_clock,
+        };
         if local_defects == Defects::default() {
             return;
         }
         let is_ready = |status: &Status, id| status.voters.contains(&id) && can_lead_now(status, id, *local_id);
         let can_serve = |id: NodeId| groups.iter().all(|group| !group.is_leader() || is_ready(&group.status(), id));
         let defects_of = |id: NodeId| self.defects_of(members, id);
-        if let Some(next) = successors(members, can_serve, defects_of).first().filter(|next| defects_of(**next) < local_defects) {
+        if let Some(next) =
+            successors(members, can_serve, defects_of).first().filter(|next| defects_of(**next) < local_defects)
+        {
             if let Some(reason) = gate.outage_reason() {
                 tracing::warn!(reason, "this node cannot store: another node takes over");
             } else if has_wrong_clock {
@@ -308,7 +339,9 @@ impl Failover {
             *self.term_progress.lock() = TermProgress::default();
             return Err("another node serves".to_owned());
         }
-        let no_quorum = || super::reconciler::explain_no_quorum(&members, *local_id, |node| self.reconciler.links().peer_status(node));
+        let no_quorum = || {
+            super::reconciler::explain_no_quorum(&members, *local_id, |node| self.reconciler.links().peer_status(node))
+        };
         if self.term_progress.lock().serving_term != Some(serving_term) {
             let groups = shards.groups().list();
             let leads_all = groups.len() > usize::from(shards.shard_count()) && groups.iter().all(Group::is_leader);
@@ -323,10 +356,11 @@ impl Failover {
         }
         let is_confirmed = match timeout(2 * self.lease, node_group.read_barrier()).await {
             Ok(Ok(())) => true,
-            // Another node leads the node group, and will soon hand the leadership back. This node cannot know whether it still serves until it has
-            // caught up with the log.
+            // Another node leads the node group, and will soon hand the leadership back. This node cannot know whether
+            // it still serves until it has caught up with the log.
             Ok(Err(ReadError::NotLeader { leader_hint: Some(leader) })) => {
-                node_group.has_applied_current_term() && !is_lost(&self.reconciler.links().peer_status(leader), self.lease, Duration::MAX)
+                node_group.has_applied_current_term()
+                    && !is_lost(&self.reconciler.links().peer_status(leader), self.lease, Duration::MAX)
             }
             _ => false,
         };
@@ -344,8 +378,10 @@ impl Failover {
             let progress = self.term_progress.lock();
             groups.into_iter().filter(|group| !progress.confirmed_groups.contains(&group.id())).collect()
         };
-        let (expected, mut responses) =
-            (unconfirmed.len(), stream::iter(unconfirmed).map(confirm_leadership).buffer_unordered(MEMBER_CHANGE_CONCURRENCY));
+        let (expected, mut responses) = (
+            unconfirmed.len(),
+            stream::iter(unconfirmed).map(confirm_leadership).buffer_unordered(MEMBER_CHANGE_CONCURRENCY),
+        );
         let mut confirmed = HashSet::new();
         while let Some(response) = responses.next().await {
             confirmed.extend(response);
@@ -375,14 +411,20 @@ impl Failover {
         self.leaving.is_cancelled()
     }
 
-    /// Prepares the end of this process: the other nodes take over, or wait for its restart. Returns when they are informed, or after
-    /// [`ANNOUNCE_STOP_TIMEOUT`].
+    /// Prepares the end of this process: the other nodes take over, or wait for its restart. Returns when they are
+    /// informed, or after [`ANNOUNCE_STOP_TIMEOUT`].
     pub async fn announce_stop(&self) {
         let LocalNode { node: local_id, shards, cluster_state, .. } = self.local();
         let (members, links) = (cluster_state.members(), self.reconciler.links());
-        let leads_any = members.serving_node() == Some(*local_id) || shards.groups().list().iter().any(Group::is_leader);
+        let leads_any =
+            members.serving_node() == Some(*local_id) || shards.groups().list().iter().any(Group::is_leader);
         if !leads_any
-            || successors(&members, |id| !is_lost(&links.peer_status(id), self.lease, Duration::MAX), |_| Defects::default()).is_empty()
+            || successors(
+                &members,
+                |id| !is_lost(&links.peer_status(id), self.lease, Duration::MAX),
+                |_| Defects::default(),
+            )
+            .is_empty()
         {
             return;
         }
@@ -415,22 +457,32 @@ async fn campaign(leaderless: Vec<Group>, scope: CampaignScope, monitor: &mut Mo
     monitor.leaderless.retain(|id, _| leaderless.iter().any(|group| group.id() == *id));
     let mut due_groups = Vec::new();
     for group in leaderless {
-        let entry = monitor.leaderless.entry(group.id()).or_insert_with(|| LeaderlessGroup { since: Instant::now(), campaigned_at: None });
-        let is_due = scope == CampaignScope::All || (scope == CampaignScope::LongLeaderless && entry.since.elapsed() > LEADERLESS_TIMEOUT);
+        let entry = monitor
+            .leaderless
+            .entry(group.id())
+            .or_insert_with(|| LeaderlessGroup { since: Instant::now(), campaigned_at: None });
+        let is_due = scope == CampaignScope::All
+            || (scope == CampaignScope::LongLeaderless && entry.since.elapsed() > LEADERLESS_TIMEOUT);
         if is_due && entry.campaigned_at.is_none_or(|campaigned_at| campaigned_at.elapsed() > CAMPAIGN_RETRY_DELAY) {
             entry.campaigned_at = Some(Instant::now());
             due_groups.push(group);
         }
     }
     // The error is ignored: a failed group ends the process soon.
-    stream::iter(due_groups).for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |group| async move { drop(group.campaign().await) }).await;
+    stream::iter(due_groups)
+        .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |group| async move { drop(group.campaign().await) })
+        .await;
 }
 
-/// Asks another node to lead these groups. Each round repeats the request, because a request may be lost, or arrive before the last entries.
+/// Asks another node to lead these groups. Each round repeats the request, because a request may be lost, or arrive
+/// before the last entries.
 async fn transfer_leadership(groups: Vec<Group>, target: NodeId, monitor: &mut MonitorState) {
     monitor.transferring.extend(groups.iter().map(Group::id));
     stream::iter(groups)
-        .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |group| async move { drop(group.transfer_leader(target).await) })
+        .for_each_concurrent(
+            MEMBER_CHANGE_CONCURRENCY,
+            |group| async move { drop(group.transfer_leader(target).await) },
+        )
         .await;
 }
 

@@ -12,8 +12,8 @@ use crate::files::replace;
 const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
 const HEADER: &str = "wukongim cluster identity 1";
-/// First line in the file of a node that has joined a cluster. Releases without cluster support refuse such a file, instead of creating a cluster of
-/// their own.
+/// First line in the file of a node that has joined a cluster. Releases without cluster support refuse such a file,
+/// instead of creating a cluster of their own.
 const JOINED_HEADER: &str = "wukongim cluster identity 2";
 
 /// A data folder cannot be used.
@@ -27,7 +27,8 @@ pub enum IdentityError {
         holder: String,
     },
     /// The folder belongs to another node.
-    #[error("data folder {} belongs to node {found}, cluster.nodeId is {expected}: use that node id or another folder", path.display())]
+    #[error("data folder {} belongs to node {found}, cluster.nodeId is {expected}: use that node id or another folder",
+        path.display())]
     WrongNode {
         /// The folder.
         path: PathBuf,
@@ -77,11 +78,20 @@ impl DataLock {
     pub fn acquire(folder: &Path) -> Result<Self, IdentityError> {
         fs::create_dir_all(folder).map_err(io_error("create folder", folder))?;
         let path = folder.join(LOCK_FILE);
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path).map_err(io_error("open", &path))?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&path)
+            .map_err(io_error("open", &path))?;
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(mut file) => {
                 let pid = std::process::id();
-                file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{pid}")).map_err(io_error("write", &path))?;
+                file.set_len(0)
+                    .and_then(|()| file.rewind())
+                    .and_then(|()| writeln!(file, "{pid}"))
+                    .map_err(io_error("write", &path))?;
                 Ok(Self { _file: file })
             }
             Err((mut file, nix::errno::Errno::EWOULDBLOCK)) => {
@@ -121,7 +131,9 @@ impl Identity {
                 }
                 Err(IdentityError::WrongNode { path: folder.to_owned(), found: identity.node, expected: node })
             }
-            Err(error) if error.kind() == io::ErrorKind::NotFound && has_data => Err(IdentityError::Missing { path: folder.to_owned() }),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && has_data => {
+                Err(IdentityError::Missing { path: folder.to_owned() })
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let mut random = [0; 16];
                 getrandom::fill(&mut random).map_err(|_| IdentityError::Io {
@@ -156,7 +168,8 @@ impl Identity {
     fn write(&self, folder: &Path) -> Result<(), IdentityError> {
         let path = folder.join(IDENTITY_FILE);
         let header = if self.joined { JOINED_HEADER } else { HEADER };
-        let text = format!("{header}\ncluster {}\nnode {}\nincarnation {}\n", self.cluster_id, self.node, self.incarnation);
+        let text =
+            format!("{header}\ncluster {}\nnode {}\nincarnation {}\n", self.cluster_id, self.node, self.incarnation);
         replace(&path, &text).map_err(io_error("write", &path))
     }
 

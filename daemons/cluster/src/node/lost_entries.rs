@@ -18,10 +18,16 @@ pub(super) fn report(groups: &[Group], now_ms: i64) -> (u32, String) {
 
 fn describe(incomplete_groups: usize, lost_at_ms: Option<i64>, now_ms: i64) -> String {
     let loss_text = lost_at_ms.filter(|at_ms| now_ms.saturating_sub(*at_ms) < LOSS_REPORT_PERIOD_MS).map(|at_ms| {
-        format!("messages were lost: at {} this node still had some that the others had lost with their disks", format_time(at_ms))
+        format!(
+            "messages were lost: at {} this node still had some that the others had lost with their disks",
+            format_time(at_ms)
+        )
     });
     let incomplete_text = (incomplete_groups > 0).then(|| {
-        format!("lacks a part of what it had stored, in {incomplete_groups} groups, as with an older disk: it gets that again, and does not count until then")
+        format!(
+            "lacks a part of what it had stored, in {incomplete_groups} groups, as with an older disk: it gets \
+            that again, and does not count until then"
+        )
     });
     loss_text.into_iter().chain(incomplete_text).collect::<Vec<_>>().join("; ")
 }
@@ -35,7 +41,9 @@ mod tests {
         let at_ms = 1_798_000_000_000;
         assert_eq!(describe(0, None, at_ms), "");
         assert!(describe(3, None, at_ms).contains("in 3 groups"));
-        assert!(describe(0, Some(at_ms), at_ms + LOSS_REPORT_PERIOD_MS - 1).starts_with("messages were lost: at 2026-12-"));
+        assert!(
+            describe(0, Some(at_ms), at_ms + LOSS_REPORT_PERIOD_MS - 1).starts_with("messages were lost: at 2026-12-")
+        );
         assert_eq!(describe(0, Some(at_ms), at_ms + LOSS_REPORT_PERIOD_MS), "");
         assert!(describe(1, Some(at_ms), at_ms).contains("; lacks"));
     }

@@ -1,7 +1,8 @@
 //! Members of the cluster, stored in the node group since the first join.
 //!
-//! While there is only one node, the list is empty. The first member has created the cluster. It is the *serving node*, which does the work for the
-//! whole cluster, until another node takes over ([`super::failover`]). The other members keep replicas.
+//! While there is only one node, the list is empty. The first member has created the cluster. It is the *serving node*,
+//! which does the work for the whole cluster, until another node takes over ([`super::failover`]). The other members
+//! keep replicas.
 //!
 //! Commands about members have version 3 and enable a feature. So a release without cluster support refuses such data.
 
@@ -37,7 +38,8 @@ pub struct Member {
     pub is_synced: bool,
     /// An operator does not want this node to serve.
     pub drained: bool,
-    /// How often the clients of this node were declared lost. Clients that connected before have missed messages, and must reconnect.
+    /// How often the clients of this node were declared lost. Clients that connected before have missed messages, and
+    /// must reconnect.
     pub session_losses: u32,
 }
 
@@ -49,8 +51,8 @@ pub struct Members {
     serving_node: Option<NodeId>,
     /// Number of failovers so far. It also numbers the current serving term: the period in which one node serves.
     serving_term: u64,
-    /// Ids of removed nodes. They are never used again, because a new node with such an id would not know which votes and entries the old one had
-    /// confirmed.
+    /// Ids of removed nodes. They are never used again, because a new node with such an id would not know which votes
+    /// and entries the old one had confirmed.
     removed_ids: Vec<NodeId>,
 }
 
@@ -89,8 +91,8 @@ pub enum MemberChange {
     Leave(NodeId),
 }
 
-/// Number of voters in a cluster with this many members. With two members only one votes: if both had to agree, the cluster would stop when either of
-/// them fails.
+/// Number of voters in a cluster with this many members. With two members only one votes: if both had to agree, the
+/// cluster would stop when either of them fails.
 const fn voter_count(member_count: usize) -> usize {
     match member_count {
         0..=2 => 1,
@@ -101,7 +103,10 @@ const fn voter_count(member_count: usize) -> usize {
 
 /// Message for the operator of a removed node.
 pub fn removed_message(node: NodeId) -> String {
-    format!("node {node} is no member any more: stop it, or let it come back with an empty data folder and a new cluster.nodeId")
+    format!(
+        "node {node} is no member any more: stop it, or let it come back with an empty data folder and a new \
+         cluster.nodeId"
+    )
 }
 
 impl Members {
@@ -132,9 +137,11 @@ impl Members {
         self.serving_term
     }
 
-    /// Members that vote in each group, ascending. Only members with full replicas vote, and the serving node always does.
+    /// Members that vote in each group, ascending. Only members with full replicas vote, and the serving node always
+    /// does.
     pub fn voters(&self) -> Vec<NodeId> {
-        let mut voters: Vec<NodeId> = self.list.iter().filter(|member| member.is_synced).map(|member| member.id).collect();
+        let mut voters: Vec<NodeId> =
+            self.list.iter().filter(|member| member.is_synced).map(|member| member.id).collect();
         voters.sort_by_key(|id| Some(*id) != self.serving_node);
         voters.truncate(voter_count(voters.len()));
         voters.sort_unstable();
@@ -148,7 +155,8 @@ impl Members {
 
     /// Whether a node may join with this id: it is a member that joins again, or the id was never used.
     pub fn can_join(&self, id: NodeId, join_nonce: u64) -> bool {
-        !self.removed_ids.contains(&id) && self.get(id).is_none_or(|member| member.join_nonce == join_nonce && join_nonce != 0)
+        !self.removed_ids.contains(&id)
+            && self.get(id).is_none_or(|member| member.join_nonce == join_nonce && join_nonce != 0)
     }
 
     /// Next node id that was never used.
@@ -185,7 +193,8 @@ impl Members {
                     && self.get(node).is_some_and(|member| member.is_synced);
                 if is_valid {
                     // Clients of the previous node may have missed messages.
-                    let previous = self.list.iter_mut().filter(|member| Some(member.id) == self.serving_node && !graceful);
+                    let previous =
+                        self.list.iter_mut().filter(|member| Some(member.id) == self.serving_node && !graceful);
                     previous.for_each(|member| member.session_losses += 1);
                     (self.serving_node, self.serving_term) = (Some(node), serving_term);
                 }
@@ -323,9 +332,11 @@ impl MemberChange {
         match r.u8("kind").ok()? {
             KIND_JOIN => Some(Self::Join { founder: decode_member(r).ok()?, joiner: decode_member(r).ok()? }),
             KIND_SYNCED => id(r).map(Self::Synced),
-            KIND_SET_SERVING => {
-                Some(Self::SetServing { node: id(r)?, serving_term: r.u64("turn").ok()?, graceful: r.u8("handed over").ok()? != 0 })
-            }
+            KIND_SET_SERVING => Some(Self::SetServing {
+                node: id(r)?,
+                serving_term: r.u64("turn").ok()?,
+                graceful: r.u8("handed over").ok()? != 0,
+            }),
             KIND_LOSE_SESSIONS => Some(Self::LoseSessions { node: id(r)?, session_losses: r.u32("losses").ok()? }),
             KIND_DRAIN => Some(Self::Drain { node: id(r)?, drained: r.u8("drained").ok()? != 0 }),
             KIND_LEAVE => id(r).map(Self::Leave),
@@ -354,8 +365,14 @@ pub(super) const MULTI_NODE_FEATURES: u32 = features::MULTI_NODE;
 impl Members {
     /// Nodes 1 to `count`. Node 1 serves.
     pub(crate) fn sample(count: u16) -> Self {
-        let member =
-            |id| Member { id: NodeId(id), address: "a:1".into(), join_nonce: 5, is_synced: false, drained: false, session_losses: 0 };
+        let member = |id| Member {
+            id: NodeId(id),
+            address: "a:1".into(),
+            join_nonce: 5,
+            is_synced: false,
+            drained: false,
+            session_losses: 0,
+        };
         let mut members = Self::default();
         for id in 2..=count {
             assert!(
@@ -398,7 +415,9 @@ mod tests {
         assert!(members.apply(join(3)) && members.voters().len() == 1);
         assert!(members.apply(MemberChange::Synced(NodeId(3))));
         assert_eq!(members.voters(), [1, 2, 3].map(NodeId));
-        assert!(members.can_join(NodeId(3), 300) && !members.can_join(NodeId(3), 301) && !members.can_join(NodeId(1), 0));
+        assert!(
+            members.can_join(NodeId(3), 300) && !members.can_join(NodeId(3), 301) && !members.can_join(NodeId(1), 0)
+        );
         assert!(!members.apply(MemberChange::Leave(NodeId(1))), "the serving node cannot leave");
         assert!(members.apply(MemberChange::Leave(NodeId(3))) && !members.apply(MemberChange::Leave(NodeId(3))));
         assert!(!members.can_join(NodeId(3), 300) && !members.apply(join(3)));
@@ -446,7 +465,11 @@ mod tests {
     #[test]
     fn golden_rows() {
         let unhex = |text: &str| -> Vec<u8> {
-            text.trim().as_bytes().chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap()).collect()
+            text.trim()
+                .as_bytes()
+                .chunks(2)
+                .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap())
+                .collect()
         };
         let mut members = Members::default();
         assert!(members.apply(join(2)) && members.apply(join(3)));
@@ -468,7 +491,10 @@ mod tests {
             (join(2), "node 2 joins from 10.0.0.2:11110"),
             (MemberChange::Synced(NodeId(2)), "node 2 has a copy of everything"),
             (MemberChange::SetServing { node: NodeId(2), serving_term: 7, graceful: true }, "node 2 serves"),
-            (MemberChange::LoseSessions { node: NodeId(2), session_losses: 3 }, "the others go on without the clients of node 2"),
+            (
+                MemberChange::LoseSessions { node: NodeId(2), session_losses: 3 },
+                "the others go on without the clients of node 2",
+            ),
             (MemberChange::Drain { node: NodeId(2), drained: true }, "node 2 is not to serve"),
             (MemberChange::Drain { node: NodeId(2), drained: false }, "node 2 may serve again"),
             (MemberChange::Leave(NodeId(2)), "node 2 leaves"),

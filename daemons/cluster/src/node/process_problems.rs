@@ -3,15 +3,17 @@
 use wk_proto::node::v1::{Instance, State, Table};
 use wk_types::{Daemon, InstanceName};
 
-/// Returns one text for each failing process. Each text begins with the name of the process. Processes that are only restarting, or that wait for
-/// another process, are not listed.
+/// Returns one text for each failing process. Each text begins with the name of the process. Processes that are only
+/// restarting, or that wait for another process, are not listed.
 pub(crate) fn process_problems(table: &Table) -> Vec<String> {
     if table.quiescing {
         return Vec::new();
     }
-    let stopped = Daemon::ALL.into_iter().filter(|daemon| table.admitted && wk_node::dependencies::is_required(*daemon));
-    let is_running =
-        |daemon: Daemon| table.instances.iter().filter_map(|row| row.name.parse::<InstanceName>().ok()).any(|name| name.daemon == daemon);
+    let stopped =
+        Daemon::ALL.into_iter().filter(|daemon| table.admitted && wk_node::dependencies::is_required(*daemon));
+    let is_running = |daemon: Daemon| {
+        table.instances.iter().filter_map(|row| row.name.parse::<InstanceName>().ok()).any(|name| name.daemon == daemon)
+    };
     let stopped = stopped.filter(|daemon| !is_running(*daemon)).map(|daemon| format!("{daemon} was stopped"));
     table.instances.iter().filter_map(process_problem).chain(stopped).collect()
 }
@@ -33,7 +35,8 @@ mod tests {
     #[test]
     fn reports_failed_processes_but_not_restarting_ones() {
         let row = |name: &str, state: State| Instance { name: name.into(), state: state.into(), ..Instance::default() };
-        let healthy = ["api@0", "cluster@0", "worker.channel@0", "worker.push@0", "worker.user@0"].map(|name| row(name, State::Ready));
+        let healthy = ["api@0", "cluster@0", "worker.channel@0", "worker.push@0", "worker.user@0"]
+            .map(|name| row(name, State::Ready));
         let problems_with = |gateway: Option<Instance>| {
             let instances = healthy.iter().cloned().chain(gateway).collect();
             process_problems(&Table { admitted: true, instances, ..Table::default() })
@@ -41,10 +44,17 @@ mod tests {
         for transient in [State::Ready, State::Backoff, State::Starting, State::Blocked] {
             assert_eq!(problems_with(Some(row("gateway@0", transient))), [""; 0], "{transient:?}");
         }
-        assert_eq!(problems_with(Some(Instance { crash_loop: true, ..row("gateway@0", State::Starting) })), ["gateway@0 keeps crashing"]);
+        assert_eq!(
+            problems_with(Some(Instance { crash_loop: true, ..row("gateway@0", State::Starting) })),
+            ["gateway@0 keeps crashing"]
+        );
         assert_eq!(problems_with(Some(row("gateway@0", State::Failed))), ["gateway@0 does not run"]);
         assert_eq!(problems_with(None), ["gateway was stopped"]);
         assert_eq!(process_problems(&Table::default()), [""; 0], "the node is starting");
-        assert_eq!(process_problems(&Table { admitted: true, quiescing: true, ..Table::default() }), [""; 0], "the whole node is stopping");
+        assert_eq!(
+            process_problems(&Table { admitted: true, quiescing: true, ..Table::default() }),
+            [""; 0],
+            "the whole node is stopping"
+        );
     }
 }

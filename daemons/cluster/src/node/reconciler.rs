@@ -1,8 +1,8 @@
 //! The reconciler adds every member of the cluster to every raft group, and lets new nodes join.
 //!
-//! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the members of the cluster, and
-//! makes the next step. So no step can hang, and a new leader continues where the old one stopped. The serving node leads all groups
-//! ([`super::failover`]).
+//! No progress is stored. Once a second the leader of a group compares the learners and voters of the group with the
+//! members of the cluster, and makes the next step. So no step can hang, and a new leader continues where the old one
+//! stopped. The serving node leads all groups ([`super::failover`]).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,8 +27,9 @@ use crate::channel::command::encode_loss;
 use crate::channel::restore_gap::Restores;
 use crate::config::PeerConfig;
 use crate::limits::{
-    CATCH_UP_TIMEOUT, CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT, PEER_STATE_INTERVAL,
-    RECONCILE_INTERVAL, REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, UNREACHABLE_AFTER, VOTER_SILENCE_MAX,
+    CATCH_UP_TIMEOUT, CLOCK_SKEW_MS_MAX, CLUSTER_NODES_MAX, MEMBER_CHANGE_CONCURRENCY, MEMBER_CHANGE_TIMEOUT,
+    PEER_STATE_INTERVAL, RECONCILE_INTERVAL, REPLICA_LAG_ENTRIES_MAX, REPLICA_SILENCE_MAX, UNREACHABLE_AFTER,
+    VOTER_SILENCE_MAX,
 };
 use crate::maintenance::blocking_flush;
 use crate::peer::{Links, PeerAddress, PeerHandler, PeerStatus, ReportedMismatches};
@@ -72,9 +73,14 @@ pub fn explain_no_quorum(members: &Members, local_id: NodeId, peer_status: impl 
         true => "is reached".to_owned(),
         false => peer_status.connect_error,
     };
-    let details: String =
-        others.map(|member| format!(" node {} at {}: {};", member.id, member.address, describe(peer_status(member.id)))).collect();
-    format!("needs {} of the {} nodes that keep its data, itself included:{details}", voters.len() / 2 + 1, voters.len())
+    let details: String = others
+        .map(|member| format!(" node {} at {}: {};", member.id, member.address, describe(peer_status(member.id))))
+        .collect();
+    format!(
+        "needs {} of the {} nodes that keep its data, itself included:{details}",
+        voters.len() / 2 + 1,
+        voters.len()
+    )
 }
 
 /// Next change that a group needs.
@@ -108,7 +114,11 @@ fn next_step(status: &Status, members: &Members, local_id: NodeId) -> Option<Ste
 pub(super) fn is_caught_up(status: &Status, node: NodeId, local_id: NodeId) -> bool {
     let last_index = status.last_index.unwrap_or(0);
     let is_recent = |matched: u64| last_index.saturating_sub(matched) < REPLICA_LAG_ENTRIES_MAX;
-    node == local_id || status.followers.iter().any(|follower| follower.node == node && follower.matched_index.is_some_and(is_recent))
+    node == local_id
+        || status
+            .followers
+            .iter()
+            .any(|follower| follower.node == node && follower.matched_index.is_some_and(is_recent))
 }
 
 /// Whether a node has nearly all log entries and answers, so that it could lead at once.
@@ -117,7 +127,9 @@ pub(super) fn can_lead_now(status: &Status, node: NodeId, local_id: NodeId) -> b
 }
 
 fn is_responsive(status: &Status, node: NodeId, local_id: NodeId, silence_max: Duration) -> bool {
-    let has_responded = |follower: &Follower| follower.node == node && follower.since_last_ack.is_some_and(|silence| silence < silence_max);
+    let has_responded = |follower: &Follower| {
+        follower.node == node && follower.since_last_ack.is_some_and(|silence| silence < silence_max)
+    };
     is_caught_up(status, node, local_id) && (node == local_id || status.followers.iter().any(has_responded))
 }
 
@@ -160,12 +172,13 @@ impl Reconciler {
         local.cluster_state.members().is_removed(local.node)
     }
 
-    /// Waits until this node has applied everything that was acknowledged, including entries acknowledged by a leader that has since failed. If no
-    /// other replica is left to confirm this, it continues after [`CATCH_UP_TIMEOUT`].
+    /// Waits until this node has applied everything that was acknowledged, including entries acknowledged by a leader
+    /// that has since failed. If no other replica is left to confirm this, it continues after [`CATCH_UP_TIMEOUT`].
     pub async fn wait_until_applied(&self) {
         let Inner { local: LocalNode { node, shards, cluster_state, .. }, links, .. } = &*self.inner;
-        let is_alive =
-            |leader: NodeId| leader == *node || links.peer_status(leader).silence.is_some_and(|silence| silence < UNREACHABLE_AFTER);
+        let is_alive = |leader: NodeId| {
+            leader == *node || links.peer_status(leader).silence.is_some_and(|silence| silence < UNREACHABLE_AFTER)
+        };
         let is_applied = |group: &Group| group.leader().is_some_and(is_alive) && group.has_applied_current_term();
         let all_applied = async {
             while cluster_state.members().serving_node().is_some() && !shards.groups().list().iter().all(is_applied) {
@@ -173,7 +186,9 @@ impl Reconciler {
             }
         };
         if tokio::time::timeout(CATCH_UP_TIMEOUT, all_applied).await.is_err() {
-            tracing::warn!("no other copy confirms what was acknowledged last: the newest messages may be missing here");
+            tracing::warn!(
+                "no other copy confirms what was acknowledged last: the newest messages may be missing here"
+            );
         }
     }
 
@@ -199,21 +214,22 @@ impl Reconciler {
         }
     }
 
-    /// Tells the links which nodes belong to the cluster. A node that has just joined does not know the members yet, and accepts all nodes of its
-    /// cluster.
+    /// Tells the links which nodes belong to the cluster. A node that has just joined does not know the members yet,
+    /// and accepts all nodes of its cluster.
     fn update_peers(&self, members: &Members) {
         let Inner { local, links, .. } = &*self.inner;
         if local.cluster_state.layout().is_some() {
             let (status, mut others) = (local.node_group.status(), peer_addresses(members, local.node));
             // A removed node may connect until every group has removed it, so that it learns of its removal.
-            let is_in_group = |peer: &PeerAddress| status.voters.contains(&peer.node) || status.learners.contains(&peer.node);
+            let is_in_group =
+                |peer: &PeerAddress| status.voters.contains(&peer.node) || status.learners.contains(&peer.node);
             others.extend(links.peers().into_iter().filter(|peer| members.is_removed(peer.node) && is_in_group(peer)));
             links.set_peers(others);
         }
     }
 
-    /// Warns of settings that differ between nodes, because a failover would change them. The serving node checks all other nodes. Any other node
-    /// compares only its own settings with those of the serving node.
+    /// Warns of settings that differ between nodes, because a failover would change them. The serving node checks all
+    /// other nodes. Any other node compares only its own settings with those of the serving node.
     fn compare_settings(&self, members: &Members, reported: &mut ReportedMismatches) {
         let (local_id, Some(serving_node)) = (self.inner.local.node, members.serving_node()) else { return };
         for node in members
@@ -223,7 +239,8 @@ impl Reconciler {
             .filter(|node| *node != serving_node && (serving_node == local_id || *node == local_id))
         {
             if let Some(keys) = reported.record(node, self.links().differing_settings(node, serving_node)) {
-                tracing::warn!(%node, serves = %serving_node, keys, "settings differ from those of the node that serves: write the same in both files");
+                tracing::warn!(%node, serves = %serving_node, keys,
+                    "settings differ from those of the node that serves: write the same in both files");
             }
         }
     }
@@ -234,16 +251,25 @@ impl Reconciler {
         // Open all channel groups now. A group opened by its first message would store this message on one disk only.
         shards.channel_groups().iter().for_each(|channel| shards.start_opening(channel));
         let groups = shards.groups();
-        let led_groups: Vec<(Group, Status)> =
-            groups.list().into_iter().map(|group| (group.clone(), group.status())).filter(|(group, _)| group.is_leader()).collect();
-        let steps: Vec<(Group, Step)> =
-            led_groups.iter().filter_map(|(group, status)| Some((group.clone(), next_step(status, members, *node)?))).collect();
-        stream::iter(steps).for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |(group, step)| execute_step(group, step)).await;
-        // Check only the copied entries, not the time of the last contact. On a busy machine there may never be a moment at which all groups have had
-        // recent contact with the node.
+        let led_groups: Vec<(Group, Status)> = groups
+            .list()
+            .into_iter()
+            .map(|group| (group.clone(), group.status()))
+            .filter(|(group, _)| group.is_leader())
+            .collect();
+        let steps: Vec<(Group, Step)> = led_groups
+            .iter()
+            .filter_map(|(group, status)| Some((group.clone(), next_step(status, members, *node)?)))
+            .collect();
+        stream::iter(steps)
+            .for_each_concurrent(MEMBER_CHANGE_CONCURRENCY, |(group, step)| execute_step(group, step))
+            .await;
+        // Check only the copied entries, not the time of the last contact. On a busy machine there may never be a
+        // moment at which all groups have had recent contact with the node.
         let group_count = 1 + 2 * usize::from(shards.shard_count());
-        let is_synced =
-            |id: NodeId| led_groups.len() == group_count && led_groups.iter().all(|(_, status)| is_caught_up(status, id, *node));
+        let is_synced = |id: NodeId| {
+            led_groups.len() == group_count && led_groups.iter().all(|(_, status)| is_caught_up(status, id, *node))
+        };
         let synced = members.list().iter().find(|member| !member.is_synced && is_synced(member.id));
         if let Some(synced) = synced.filter(|_| serving_node == *node) {
             match group.propose(MemberChange::Synced(synced.id).encode()).await {
@@ -256,18 +282,25 @@ impl Reconciler {
         }
     }
 
-    /// Records in each channel group that messages were lost because a majority of the nodes restarted with outdated disks. Clients then read all
-    /// messages again.
+    /// Records in each channel group that messages were lost because a majority of the nodes restarted with outdated
+    /// disks. Clients then read all messages again.
     async fn record_loss(&self, members: &Members) {
         let Inner { local: LocalNode { shards, .. }, links, .. } = &*self.inner;
-        let loss_times = members.list().iter().filter_map(|member| Some(links.peer_status(member.id).last_state?.lost_ms));
-        let at_ms = loss_times.chain(shards.groups().list().iter().filter_map(Group::diverged_at_ms)).max().unwrap_or(0);
+        let loss_times =
+            members.list().iter().filter_map(|member| Some(links.peer_status(member.id).last_state?.lost_ms));
+        let at_ms =
+            loss_times.chain(shards.groups().list().iter().filter_map(Group::diverged_at_ms)).max().unwrap_or(0);
         if at_ms == 0 {
             return;
         }
         for channel in shards.channel_groups() {
-            let is_recorded = Restores::load(shards.db(), channel.placement().group).is_ok_and(|mut restores| !restores.record_loss(at_ms));
-            if !is_recorded && tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, channel.propose_in_order(encode_loss(at_ms), 0)).await.is_err() {
+            let is_recorded = Restores::load(shards.db(), channel.placement().group)
+                .is_ok_and(|mut restores| !restores.record_loss(at_ms));
+            if !is_recorded
+                && tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, channel.propose_in_order(encode_loss(at_ms), 0))
+                    .await
+                    .is_err()
+            {
                 tracing::debug!(group = channel.placement().group.0, "a loss is not recorded yet");
             }
         }
@@ -276,22 +309,31 @@ impl Reconciler {
     /// Lets a node join, or explains why not.
     async fn handle_join(&self, request: pb::JoinRequest) -> Result<pb::JoinReply, String> {
         let Inner { local: LocalNode { node, shards, node_group, cluster_state, .. }, links, .. } = &*self.inner;
-        let (Some(layout), members) = (cluster_state.layout(), cluster_state.members()) else { return Ok(pb::JoinReply::default()) };
+        let (Some(layout), members) = (cluster_state.layout(), cluster_state.members()) else {
+            return Ok(pb::JoinReply::default());
+        };
         if !node_group.is_leader() {
-            let serving_node =
-                members.serving_node().filter(|serving_node| serving_node != node).and_then(|serving_node| links.address_of(serving_node));
+            let serving_node = members
+                .serving_node()
+                .filter(|serving_node| serving_node != node)
+                .and_then(|serving_node| links.address_of(serving_node));
             return Ok(pb::JoinReply { ask: serving_node.unwrap_or_default(), ..pb::JoinReply::default() });
         }
-        let id =
-            u16::try_from(request.node).ok().filter(|id| (1..=1023).contains(id)).map(NodeId).ok_or("cluster.nodeId is not in 1..=1023")?;
+        let id = u16::try_from(request.node)
+            .ok()
+            .filter(|id| (1..=1023).contains(id))
+            .map(NodeId)
+            .ok_or("cluster.nodeId is not in 1..=1023")?;
         let accepted = pb::JoinReply { cluster: layout.cluster_id.to_string(), ..pb::JoinReply::default() };
         if members.get(id).is_some_and(|member| member.join_nonce == request.born && member.id != *node) {
             return Ok(accepted);
         }
         if id == *node || !members.can_join(id, request.born) {
-            let free_id = members.next_free_id().map_or_else(|| "another one".to_owned(), |free_id| free_id.to_string());
+            let free_id =
+                members.next_free_id().map_or_else(|| "another one".to_owned(), |free_id| free_id.to_string());
             return Err(format!(
-                "another node has or had the number {id}, and none comes back with an empty folder: set cluster.nodeId to {free_id}"
+                "another node has or had the number {id}, and none comes back with an empty folder: set cluster.nodeId \
+                 to {free_id}"
             ));
         }
         if members.list().len() >= CLUSTER_NODES_MAX {
@@ -310,16 +352,31 @@ impl Reconciler {
         if skew_ms.abs() > CLOCK_SKEW_MS_MAX {
             let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
             let seconds = skew_ms.unsigned_abs() / 1000;
-            return Err(format!("its clock is {seconds} s {direction} that of node {node}: set both by NTP (`timedatectl set-ntp true`)"));
+            return Err(format!(
+                "its clock is {seconds} s {direction} that of node {node}: set both by NTP (`timedatectl set-ntp true`)"
+            ));
         }
         let (address, local_address) = links.probe_joiner(id, &request.address).await.map_err(|err| {
-            let advice = "open the port of cluster.addr there, or set cluster.serverAddr there to an address that the others reach";
+            let advice = "open the port of cluster.addr there, or set cluster.serverAddr there to an address that the \
+                others reach";
             format!("node {node} does not reach it at {} ({err}): {advice}", request.address)
         })?;
-        let founder =
-            Member { id: *node, address: local_address.into(), join_nonce: 0, is_synced: true, drained: false, session_losses: 0 };
-        let joiner =
-            Member { id, address: address.as_str().into(), join_nonce: request.born, is_synced: false, drained: false, session_losses: 0 };
+        let founder = Member {
+            id: *node,
+            address: local_address.into(),
+            join_nonce: 0,
+            is_synced: true,
+            drained: false,
+            session_losses: 0,
+        };
+        let joiner = Member {
+            id,
+            address: address.as_str().into(),
+            join_nonce: request.born,
+            is_synced: false,
+            drained: false,
+            session_losses: 0,
+        };
         // If the outcome is unknown, the node asks again.
         let Ok(proposed) = node_group.propose(MemberChange::Join { founder, joiner }.encode()).await else {
             return Ok(pb::JoinReply::default());
@@ -327,9 +384,10 @@ impl Reconciler {
         if proposed.response != b"1"[..] {
             return Ok(pb::JoinReply::default());
         }
-        tracing::info!(node = %id, address, "a node joins; programs that do not know several nodes refuse these data from now on");
-        // Flush now, so that the database contains the new features. An older program then refuses the data with a clear error, instead of stopping
-        // at an unknown command in the log.
+        tracing::info!(node = %id, address,
+            "a node joins; programs that do not know several nodes refuse these data from now on");
+        // Flush now, so that the database contains the new features. An older program then refuses the data with a
+        // clear error, instead of stopping at an unknown command in the log.
         if let Err(error) = blocking_flush(shards.db()).await {
             abort_process(&error);
         }
@@ -419,7 +477,8 @@ impl PeerHandler for RequestHandler {
     }
 }
 
-const _: () = assert!(RECONCILE_INTERVAL.as_millis() <= Duration::from_secs(1).as_millis(), "a new node gets its copies soon");
+const _: () =
+    assert!(RECONCILE_INTERVAL.as_millis() <= Duration::from_secs(1).as_millis(), "a new node gets its copies soon");
 
 #[cfg(test)]
 mod tests {
@@ -451,8 +510,14 @@ mod tests {
 
     fn members_with(synced: &[u16], joining: &[u16]) -> Members {
         let mut members = Members::default();
-        let member =
-            |id: u16| Member { id: NodeId(id), address: "a:1".into(), join_nonce: 5, is_synced: false, drained: false, session_losses: 0 };
+        let member = |id: u16| Member {
+            id: NodeId(id),
+            address: "a:1".into(),
+            join_nonce: 5,
+            is_synced: false,
+            drained: false,
+            session_losses: 0,
+        };
         for id in synced.iter().skip(1).chain(joining) {
             assert!(members.apply(MemberChange::Join { founder: member(synced[0]), joiner: member(*id) }));
         }
@@ -468,22 +533,39 @@ mod tests {
         let next = |status: &Status, members: &Members| next_step(status, members, local_id);
         assert_eq!(next(&status(&[1], &[], &[]), &Members::default()), None, "a node alone");
         assert_eq!(next(&status(&[1], &[], &[]), &members_with(&[1], &[2, 3])), Some(Step::AddLearner(NodeId(2))));
-        assert_eq!(next(&status(&[1], &[2], &[(2, 0)]), &members_with(&[1], &[2, 3])), Some(Step::AddLearner(NodeId(3))));
-        assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members_with(&[1, 2], &[3])), None, "node 3 has no full copy yet");
+        assert_eq!(
+            next(&status(&[1], &[2], &[(2, 0)]), &members_with(&[1], &[2, 3])),
+            Some(Step::AddLearner(NodeId(3)))
+        );
+        assert_eq!(
+            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &members_with(&[1, 2], &[3])),
+            None,
+            "node 3 has no full copy yet"
+        );
         let all = members_with(&[1, 2, 3], &[]);
-        assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &all), None, "a lagging voter would delay the others");
+        assert_eq!(
+            next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 5)]), &all),
+            None,
+            "a lagging voter would delay the others"
+        );
         let voters = [1, 2, 3].map(NodeId).to_vec();
         assert_eq!(next(&status(&[1], &[2, 3], &[(2, 1_000), (3, 990)]), &all), Some(Step::SetVoters(voters)));
         let three = status(&[1, 2, 3], &[], &[(2, 1_000), (3, 1_000)]);
         assert_eq!(next(&three, &all), None);
         assert_eq!(next(&three, &members_with(&[1, 2], &[])), Some(Step::SetVoters(vec![local_id])));
-        assert_eq!(next(&status(&[1], &[2, 3], &[]), &members_with(&[1, 2], &[])), Some(Step::RemoveLearner(NodeId(3))));
+        assert_eq!(
+            next(&status(&[1], &[2, 3], &[]), &members_with(&[1, 2], &[])),
+            Some(Step::RemoveLearner(NodeId(3)))
+        );
     }
 
     #[test]
     fn only_caught_up_responsive_nodes_can_lead() {
         let with_matched = |matched| status(&[1, 2, 3], &[], &[(1, matched), (3, 1_000)]);
-        assert!(can_lead_now(&with_matched(1_000), NodeId(1), NodeId(2)) && !can_lead_now(&with_matched(10), NodeId(1), NodeId(2)));
+        assert!(
+            can_lead_now(&with_matched(1_000), NodeId(1), NodeId(2))
+                && !can_lead_now(&with_matched(10), NodeId(1), NodeId(2))
+        );
         assert_eq!(
             next_step(&with_matched(1_000), &members_with(&[1, 2, 3], &[]), NodeId(2)),
             None,

@@ -1,8 +1,8 @@
 //! Table of the processes on other nodes, as the daemons of this node need it. Pure functions.
 //!
-//! One node of the cluster serves: its workers and its api process handle all requests. The other nodes run gateways for clients, and forward HTTP
-//! requests. So these nodes need the processes of the serving node, and the serving node needs all gateways. Each such process is reached through a
-//! local socket.
+//! One node of the cluster serves: its workers and its api process handle all requests. The other nodes run gateways
+//! for clients, and forward HTTP requests. So these nodes need the processes of the serving node, and the serving node
+//! needs all gateways. Each such process is reached through a local socket.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -34,19 +34,37 @@ fn connectable_name(row: &Instance) -> Option<InstanceName> {
 }
 
 impl RemoteProcesses {
-    /// Builds the table for node `local_id`. `peer_status`: the last known state of another node; `folder`: folder of the local sockets.
+    /// Builds the table for node `local_id`. `peer_status`: the last known state of another node; `folder`: folder of
+    /// the local sockets.
     #[must_use]
-    pub fn build(members: &Members, local_id: NodeId, folder: &Path, peer_status: impl Fn(NodeId) -> PeerStatus) -> Self {
+    pub fn build(
+        members: &Members,
+        local_id: NodeId,
+        folder: &Path,
+        peer_status: impl Fn(NodeId) -> PeerStatus,
+    ) -> Self {
         let Some(serving_node) = members.serving_node() else { return Self::default() };
-        let pooled_daemons = Daemon::ALL.into_iter().filter(|daemon| !matches!(daemon, Daemon::Gateway | Daemon::Cluster));
-        let pools = pooled_daemons.map(|daemon| Homes { daemon: daemon.to_string(), nodes: vec![serving_node.0.into()] });
-        let table = ClusterTable { epoch: members.serving_term() + 1, pools: pools.collect(), nodes: Vec::new(), met: u64::MAX };
+        let pooled_daemons =
+            Daemon::ALL.into_iter().filter(|daemon| !matches!(daemon, Daemon::Gateway | Daemon::Cluster));
+        let pools =
+            pooled_daemons.map(|daemon| Homes { daemon: daemon.to_string(), nodes: vec![serving_node.0.into()] });
+        let table = ClusterTable {
+            epoch: members.serving_term() + 1,
+            pools: pools.collect(),
+            nodes: Vec::new(),
+            met: u64::MAX,
+        };
         let mut remote = Self { table, ..Self::default() };
-        let others =
-            members.list().iter().filter(|member| member.id != local_id && (serving_node == local_id || member.id == serving_node));
+        let others = members
+            .list()
+            .iter()
+            .filter(|member| member.id != local_id && (serving_node == local_id || member.id == serving_node));
         for Member { id, session_losses, .. } in others {
             let PeerStatus {
-                last_state: Some(State { table: Some(mut table), losses: reported_losses, met: applied_epochs, begins: false, .. }),
+                last_state:
+                    Some(State {
+                        table: Some(mut table), losses: reported_losses, met: applied_epochs, begins: false, ..
+                    }),
                 silence,
                 ..
             } = peer_status(*id)
@@ -61,10 +79,11 @@ impl RemoteProcesses {
                 }
                 remote.add_node(*id, table, folder, |row| connectable_name(row).is_some());
             } else if reported_losses == u64::from(*session_losses) {
-                // The counters differ if the clients of the node were declared lost and the node does not know this yet. Its gateway is not listed
-                // then: it will restart, and get new clients.
+                // The counters differ if the clients of the node were declared lost and the node does not know this
+                // yet. Its gateway is not listed then: it will restart, and get new clients.
                 if table.instances.iter().any(is_gateway) {
-                    remote.table.met = remote.table.met.min(applied_epochs.get(&local_id.0.into()).copied().unwrap_or(0));
+                    remote.table.met =
+                        remote.table.met.min(applied_epochs.get(&local_id.0.into()).copied().unwrap_or(0));
                 }
                 remote.add_node(*id, Table { pools: Vec::new(), ..table }, folder, is_gateway);
             }
@@ -106,31 +125,53 @@ mod tests {
     fn members_with(serving_node: u16) -> Members {
         let mut members = Members::sample(3);
         assert!(
-            serving_node == 1 || members.apply(MemberChange::SetServing { node: NodeId(serving_node), serving_term: 1, graceful: false })
+            serving_node == 1
+                || members.apply(MemberChange::SetServing {
+                    node: NodeId(serving_node),
+                    serving_term: 1,
+                    graceful: false
+                })
         );
         members
     }
 
     fn peer_status(id: NodeId, session_losses: u64, applied_epoch: u64) -> PeerStatus {
-        let row =
-            |name: &str| Instance { name: name.into(), incarnation: 7, link_socket: format!("/far/{name}"), pid: 5, ..Instance::default() };
+        let row = |name: &str| Instance {
+            name: name.into(),
+            incarnation: 7,
+            link_socket: format!("/far/{name}"),
+            pid: 5,
+            ..Instance::default()
+        };
         let pools = vec![PoolSlots { daemon: "worker.user".into(), slots: vec![0], ..PoolSlots::default() }];
         let instances = ["gateway@0", "worker.user@0"].map(row).to_vec();
         let table = Table { epoch: 4, node_id: id.0.into(), instances, pools, ..Table::default() };
-        let state = State { table: Some(table), losses: session_losses, met: HashMap::from([(1, applied_epoch)]), ..State::default() };
+        let state = State {
+            table: Some(table),
+            losses: session_losses,
+            met: HashMap::from([(1, applied_epoch)]),
+            ..State::default()
+        };
         PeerStatus { last_state: Some(state), silence: Some(Duration::ZERO), ..PeerStatus::default() }
     }
 
     /// Each node with the link sockets of its listed processes.
     fn listed_sockets(remote: &RemoteProcesses) -> Vec<(u32, Vec<String>)> {
-        remote.table.nodes.iter().map(|node| (node.node_id, node.instances.iter().map(|row| row.link_socket.clone()).collect())).collect()
+        remote
+            .table
+            .nodes
+            .iter()
+            .map(|node| (node.node_id, node.instances.iter().map(|row| row.link_socket.clone()).collect()))
+            .collect()
     }
 
     #[test]
     fn serving_node_lists_gateways_and_followers_list_its_processes() {
         let folder = Path::new("/run");
         let build = |members: &Members, local_id, session_losses: u64| {
-            RemoteProcesses::build(members, NodeId(local_id), folder, |id| peer_status(id, session_losses, u64::from(id.0)))
+            RemoteProcesses::build(members, NodeId(local_id), folder, |id| {
+                peer_status(id, session_losses, u64::from(id.0))
+            })
         };
         assert_eq!(
             RemoteProcesses::build(&Members::default(), NodeId(1), folder, |_| PeerStatus::default()),
@@ -145,7 +186,10 @@ mod tests {
         );
         assert_eq!(on_serving_node.sockets.len(), 2);
         let on_follower = build(&members_with(1), 2, 0);
-        assert_eq!(listed_sockets(&on_follower), [(1, vec!["/run/1.gateway@0.sock".to_owned(), "/run/1.worker.user@0.sock".to_owned()])]);
+        assert_eq!(
+            listed_sockets(&on_follower),
+            [(1, vec!["/run/1.gateway@0.sock".to_owned(), "/run/1.worker.user@0.sock".to_owned()])]
+        );
         assert_eq!((on_follower.table.nodes[0].pools.len(), on_follower.table.met), (1, u64::MAX));
     }
 
@@ -162,10 +206,12 @@ mod tests {
 
     #[test]
     fn gateway_with_lost_sessions_is_not_listed() {
-        let status_of =
-            |id: NodeId, session_losses| if id == NodeId(1) { peer_status(id, session_losses, 0) } else { PeerStatus::default() };
-        let build =
-            |session_losses| RemoteProcesses::build(&members_with(3), NodeId(3), Path::new("/run"), |id| status_of(id, session_losses));
+        let status_of = |id: NodeId, session_losses| {
+            if id == NodeId(1) { peer_status(id, session_losses, 0) } else { PeerStatus::default() }
+        };
+        let build = |session_losses| {
+            RemoteProcesses::build(&members_with(3), NodeId(3), Path::new("/run"), |id| status_of(id, session_losses))
+        };
         assert_eq!(
             (listed_sockets(&build(0)), build(0).unreported_nodes),
             (vec![], 1),

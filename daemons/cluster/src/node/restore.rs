@@ -1,8 +1,9 @@
 //! First start after a restore, which turns the restored data into a new cluster.
 //!
-//! `wkctl restore` leaves a marker file next to the database. While the marker exists, each start first creates a new identity, removes
-//! all other nodes from the database, and begins raft logs that continue where the database ends. Each step can be repeated, and the marker is removed
-//! last, so a start may be killed at any time. If the old node comes back, it does not belong to the new cluster.
+//! `wkctl restore` leaves a marker file next to the database. While the marker exists, each start first creates a new
+//! identity, removes all other nodes from the database, and begins raft logs that continue where the database ends.
+//! Each step can be repeated, and the marker is removed last, so a start may be killed at any time. If the old node
+//! comes back, it does not belong to the new cluster.
 
 use std::fs;
 use std::io;
@@ -29,10 +30,11 @@ use crate::shard::spool;
 
 /// File in the folder of the raft log. It contains the id of the cluster for which the log was created.
 const LOG_OWNER_FILE: &str = "restored";
-/// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The old node is then assumed to have
-/// delivered the consumer's remaining entries after the backup. Unit: ms.
+/// A consumer counts as up to date if its next message or event was younger than this at the time of the backup. The
+/// old node is then assumed to have delivered the consumer's remaining entries after the backup. Unit: ms.
 const CONSUMER_LAG_MAX_MS: i64 = 60_000;
-/// Number of channel numbers that are skipped after a repair, because the repair may have lost the newest value of the allocator.
+/// Number of channel numbers that are skipped after a repair, because the repair may have lost the newest value of the
+/// allocator.
 const CHANNEL_NUMBER_GAP: u64 = 1 << 40;
 
 /// The year 10000. Later times are shown as plain numbers, because they cannot be formatted. Unit: ms since 1970.
@@ -50,15 +52,17 @@ pub enum RestoreError {
     },
     /// The data were protected by settings that this node lacks. Without them anybody could get in.
     #[error(
-        "the restored data were protected by settings that this node lacks: {}. Set them as in wukongim.restored.yaml, which `wkctl restore` has written, \
-         or start the node with that file. To do without them, restore with --other-settings", missing.join(", ")
+        "the restored data were protected by settings that this node lacks: {}. Set them as in wukongim.restored.yaml, \
+         which `wkctl restore` has written, or start the node with that file. To do without them, restore with \
+         --other-settings", missing.join(", ")
     )]
     MissingSettings {
         /// The missing settings, in the form of the configuration file.
         missing: Vec<String>,
     },
     /// The log folder contains the log of other data.
-    #[error("{} has the raft log of other data, not of those that were restored: move its files away, or set storage.raftDir to an empty folder", folder.display())]
+    #[error("{} has the raft log of other data, not of those that were restored: move its files away, or set \
+        storage.raftDir to an empty folder", folder.display())]
     ForeignLog {
         /// Folder of the log.
         folder: PathBuf,
@@ -89,11 +93,14 @@ pub fn is_pending(config: &Config) -> bool {
     config.backup_files.data_dir.join(RestoreMarker::PATH).exists()
 }
 
-/// Turns the restored data into a new cluster. Does nothing if there is no marker of a restore. The caller holds the lock of the data folder. `now_ms`:
-/// ms since 1970. Blocking.
+/// Turns the restored data into a new cluster. Does nothing if there is no marker of a restore. The caller holds the
+/// lock of the data folder. `now_ms`: ms since 1970. Blocking.
 pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result<(), OpenError> {
     let marker_path = config.backup_files.data_dir.join(RestoreMarker::PATH);
-    let Some(marker) = RestoreMarker::read(&config.backup_files.data_dir).map_err(io_error("read", &marker_path))? else { return Ok(()) };
+    let Some(marker) = RestoreMarker::read(&config.backup_files.data_dir).map_err(io_error("read", &marker_path))?
+    else {
+        return Ok(());
+    };
     let backup_ms = i64::try_from(marker.created_at_ms).unwrap_or(i64::MAX);
     if now_ms < backup_ms {
         return Err(RestoreError::ClockBehind { now: format_time(now_ms), backup_time: format_time(backup_ms) }.into());
@@ -125,12 +132,15 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
 
 /// Formats a time for operators.
 pub(super) fn format_time(ms: i64) -> String {
-    let system_time = u64::try_from(ms).ok().filter(|ms| *ms < FORMATTABLE_TIME_MAX_MS).map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
+    let system_time = u64::try_from(ms)
+        .ok()
+        .filter(|ms| *ms < FORMATTABLE_TIME_MAX_MS)
+        .map(|ms| UNIX_EPOCH + Duration::from_millis(ms));
     system_time.map_or_else(|| ms.to_string(), |time| humantime::format_rfc3339_seconds(time).to_string())
 }
 
-/// Claims the log folder for the restored data, and refuses it if it has a log of other data. The folder may be on another disk that the restore left
-/// as it was.
+/// Claims the log folder for the restored data, and refuses it if it has a log of other data. The folder may be on
+/// another disk that the restore left as it was.
 fn claim_log(folder: &Path, cluster_id: &str) -> Result<(), RestoreError> {
     let owner_file = folder.join(LOG_OWNER_FILE);
     if fs::read_to_string(&owner_file).is_ok_and(|owner| owner == cluster_id) {
@@ -167,14 +177,19 @@ fn adopt_database(
     batch.put(Cf::Sys, sys(SysKind::Identity, NODE_GROUP), layout.encode_row());
     let groups = reset_memberships(&db, &mut batch, config.node).map_err(OpenError::Read)?;
     for group in (0..layout.shard_count).map(channel_group) {
-        let applied_index = groups.iter().find(|restored| restored.log_write.group == group).map_or(0, |restored| restored.applied_index);
+        let applied_index = groups
+            .iter()
+            .find(|restored| restored.log_write.group == group)
+            .map_or(0, |restored| restored.applied_index);
         if marker.salvage {
             fix_salvaged_rows(&db, &mut batch, group, applied_index).map_err(OpenError::Read)?;
         }
         record_restore(&db, &mut batch, group, Restore { applied_index, ..restore }).map_err(OpenError::Read)?;
     }
     let since_ms = u64::try_from(restore.backup_ms - CONSUMER_LAG_MAX_MS).unwrap_or(0);
-    let result = spool::remove_recent_queues(&db, &mut batch, since_ms).and_then(|()| db.write(&batch)).and_then(|()| db.flush());
+    let result = spool::remove_recent_queues(&db, &mut batch, since_ms)
+        .and_then(|()| db.write(&batch))
+        .and_then(|()| db.flush());
     result.map_err(OpenError::Read)?;
     Ok(groups.into_iter().map(|restored| restored.log_write).collect())
 }
@@ -184,8 +199,8 @@ fn reset_memberships(db: &DataDb, batch: &mut Batch, node: NodeId) -> Result<Vec
     let mut groups = Vec::new();
     for group in db.applied_groups()? {
         let applied_record = db.get(Cf::Sys, sys(SysKind::Applied, group))?.unwrap_or_default();
-        let restored_group =
-            RestoredGroup::from_backup(group, applied_record, node).ok_or(StoreError::Malformed { what: "applied record" })?;
+        let restored_group = RestoredGroup::from_backup(group, applied_record, node)
+            .ok_or(StoreError::Malformed { what: "applied record" })?;
         batch.put(Cf::Sys, sys(SysKind::Applied, group), &restored_group.applied_record);
         groups.push(restored_group);
     }
@@ -213,9 +228,10 @@ fn fix_salvaged_rows(db: &DataDb, batch: &mut Batch, group: GroupId, applied: u6
     Ok(())
 }
 
-/// Calculates the new cursors of a group's consumers. A consumer that was behind at the time of the backup (see [`CONSUMER_LAG_MAX_MS`]) keeps its cursor. The
-/// other cursors move to the end of the journal, because the old node has delivered those entries. The cursors of the channel workers do not move:
-/// these workers read the entries again, marked as delivered.
+/// Calculates the new cursors of a group's consumers. A consumer that was behind at the time of the backup (see
+/// [`CONSUMER_LAG_MAX_MS`]) keeps its cursor. The other cursors move to the end of the journal, because the old node
+/// has delivered those entries. The cursors of the channel workers do not move: these workers read the entries again,
+/// marked as delivered.
 fn restored_cursors(db: &DataDb, group: GroupId, restore: &Restore) -> Result<Option<CursorsRow>, StoreError> {
     let Some(value) = db.get(Cf::Sys, sys(SysKind::Cursors, group))? else { return Ok(None) };
     let (mut row, end) = (CursorsRow::decode(&value)?, Cursors::load(db, group)?.newest().min(restore.applied_index));
@@ -224,7 +240,8 @@ fn restored_cursors(db: &DataDb, group: GroupId, restore: &Restore) -> Result<Op
     for cursor in &mut row.cursors {
         cursor.index = cursor.index.min(restore.applied_index);
         let was_behind = |timestamp_s: i64| timestamp_s * 1000 < restore.backup_ms - CONSUMER_LAG_MAX_MS;
-        let keeps_position = &*cursor.consumer == DISPATCH || next_message_time(db, group, cursor.index)?.is_some_and(was_behind);
+        let keeps_position =
+            &*cursor.consumer == DISPATCH || next_message_time(db, group, cursor.index)?.is_some_and(was_behind);
         if !keeps_position {
             cursor.index = cursor.index.max(end);
         }

@@ -79,9 +79,13 @@ pub struct Shards {
     inner: Arc<Inner>,
 }
 
-/// Opens a group, and creates it if it is new. If there are no other nodes, it also waits until this node leads the group. Otherwise any member may
-/// lead it.
-pub async fn open_group(context: &GroupContext, id: GroupId, machine: Box<dyn StateMachine>) -> Result<Group, OpenGroupError> {
+/// Opens a group, and creates it if it is new. If there are no other nodes, it also waits until this node leads the
+/// group. Otherwise any member may lead it.
+pub async fn open_group(
+    context: &GroupContext,
+    id: GroupId,
+    machine: Box<dyn StateMachine>,
+) -> Result<Group, OpenGroupError> {
     let group = context.groups.open(id, machine).await.map_err(|source| OpenGroupError::Open { group: id, source })?;
     if context.members.is_empty() {
         return Ok(group);
@@ -110,9 +114,22 @@ impl Shards {
         let (newest_id, content_epoch, last_change) = (NewestId::default(), AtomicU64::new(0), LastChange::default());
         // Changes of an earlier process are not known.
         last_change.record(unix_ms());
-        let reclaimer =
-            Reclaimer::new(context.metrics.retention.reclaimable_bytes.clone(), context.metrics.retention.rewritten_bytes.clone());
-        Self { inner: Arc::new(Inner { context, layout, slot_groups, channel_groups, newest_id, reclaimer, content_epoch, last_change }) }
+        let reclaimer = Reclaimer::new(
+            context.metrics.retention.reclaimable_bytes.clone(),
+            context.metrics.retention.rewritten_bytes.clone(),
+        );
+        Self {
+            inner: Arc::new(Inner {
+                context,
+                layout,
+                slot_groups,
+                channel_groups,
+                newest_id,
+                reclaimer,
+                content_epoch,
+                last_change,
+            }),
+        }
     }
 
     /// Frees the disk space of the messages that the groups remove.
@@ -169,7 +186,9 @@ impl Shards {
     /// # Errors
     /// The first failure.
     pub async fn open_slot_groups(&self) -> Result<(), OpenGroupError> {
-        let mut opening = stream::iter(0..self.shard_count()).map(|shard| self.open_slot_group(shard)).buffer_unordered(OPEN_CONCURRENCY);
+        let mut opening = stream::iter(0..self.shard_count())
+            .map(|shard| self.open_slot_group(shard))
+            .buffer_unordered(OPEN_CONCURRENCY);
         while let Some(result) = opening.next().await {
             result?;
         }
@@ -193,9 +212,11 @@ impl Shards {
     /// # Errors
     /// The first failure.
     pub async fn open_channel_groups(&self, with_data: &[GroupId]) -> Result<(), OpenGroupError> {
-        let selected = self.inner.channel_groups.iter().filter(|channel| with_data.contains(&channel.placement().group));
+        let selected =
+            self.inner.channel_groups.iter().filter(|channel| with_data.contains(&channel.placement().group));
         let claimed: Vec<_> = selected.filter(|channel| channel.claim_start()).cloned().collect();
-        let mut opening = stream::iter(claimed).map(|channel| self.open_channel_group(channel)).buffer_unordered(OPEN_CONCURRENCY);
+        let mut opening =
+            stream::iter(claimed).map(|channel| self.open_channel_group(channel)).buffer_unordered(OPEN_CONCURRENCY);
         while let Some(result) = opening.next().await {
             let (channel, group) = result?;
             self.spawn_queue(channel, group);
@@ -210,14 +231,18 @@ impl Shards {
         self.inner.context.tasks.spawn_on(channel.run(group, stop), &runtime);
     }
 
-    async fn open_channel_group(&self, channel: Arc<ChannelGroup>) -> Result<(Arc<ChannelGroup>, Group), OpenGroupError> {
+    async fn open_channel_group(
+        &self,
+        channel: Arc<ChannelGroup>,
+    ) -> Result<(Arc<ChannelGroup>, Group), OpenGroupError> {
         let context = &self.inner.context;
         let placement = channel.placement();
         let journal = channel.journal_head().clone();
         let newest_id = self.inner.newest_id.clone();
         let metrics = context.metrics.channel_apply.clone();
-        let machine = ChannelMachine::new(placement, context.db.clone(), context.cache_rows_max, journal, newest_id, metrics)
-            .with_reclaim(self.reclaimer().clone());
+        let machine =
+            ChannelMachine::new(placement, context.db.clone(), context.cache_rows_max, journal, newest_id, metrics)
+                .with_reclaim(self.reclaimer().clone());
         let group = open_group(context, placement.group, Box::new(machine)).await?;
         Ok((channel, group))
     }
@@ -268,7 +293,8 @@ impl Shards {
             match this.open_channel_group(Arc::clone(&channel)).await {
                 Ok((channel, group)) => this.spawn_queue(channel, group),
                 Err(error) => {
-                    tracing::error!(group = channel.placement().group.0, err = %error, "channel group cannot be opened");
+                    tracing::error!(group = channel.placement().group.0, err = %error,
+                        "channel group cannot be opened");
                     channel.fail_queued(&Refusal::not_ready("channel group cannot be opened"));
                 }
             }

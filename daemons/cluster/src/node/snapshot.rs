@@ -33,9 +33,15 @@ impl GroupKind {
             ranges.extend(self.column_families().iter().map(|cf| (*cf, prefix.to_vec(), keys::prefix_end(&prefix))));
         }
         if self == Self::Messages {
-            ranges.push((Cf::Jrnl, keys::jrnl(placement.group, 0).to_vec(), keys::jrnl(placement.group, u64::MAX).to_vec()));
+            ranges.push((
+                Cf::Jrnl,
+                keys::jrnl(placement.group, 0).to_vec(),
+                keys::jrnl(placement.group, u64::MAX).to_vec(),
+            ));
         }
-        for kind in [SysKind::Allocator, SysKind::Cursors, SysKind::JournalHeads, SysKind::RemovedSeqMax, SysKind::Restores] {
+        for kind in
+            [SysKind::Allocator, SysKind::Cursors, SysKind::JournalHeads, SysKind::RemovedSeqMax, SysKind::Restores]
+        {
             let key = keys::sys(kind, placement.group);
             ranges.push((Cf::Sys, key.to_vec(), keys::prefix_end(&key)));
         }

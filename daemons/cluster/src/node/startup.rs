@@ -12,8 +12,8 @@ use super::restore::{self, RestoreError};
 use crate::config::Config;
 use crate::engine::OpenError;
 
-/// Time that a start waits while the clock is earlier than the restored backup. NTP may correct the clock once the network is up. The wait also keeps
-/// the unit below systemd's limit of 30 starts per minute.
+/// Time that a start waits while the clock is earlier than the restored backup. NTP may correct the clock once the
+/// network is up. The wait also keeps the unit below systemd's limit of 30 starts per minute.
 const CLOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval at which the clock is checked.
 const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,26 +55,37 @@ impl WaitStatus {
 }
 
 /// Opens the node. The first start after a restore may take long, so its progress is reported.
-pub(crate) async fn open<T, F>(context: &Context, config: &Config, wait_status: &WaitStatus, open: impl Fn() -> F) -> Result<T, OpenError>
+pub(crate) async fn open<T, F>(
+    context: &Context,
+    config: &Config,
+    wait_status: &WaitStatus,
+    open: impl Fn() -> F,
+) -> Result<T, OpenError>
 where
     F: Future<Output = Result<T, OpenError>>,
 {
     let (stop, report) = (context.shutdown_token(), |reason: &str| context.extend_start_timeout(reason));
-    let (mut opening, mut cancelled) = (pin!(open_with_clock_retry(open, &stop, report)), pin!(wait_status.cancelled()));
+    let (mut opening, mut cancelled) =
+        (pin!(open_with_clock_retry(open, &stop, report)), pin!(wait_status.cancelled()));
     loop {
         // Cancel-safe: the first two futures are kept and polled again, the third only sleeps.
         tokio::select! {
             result = &mut opening => return result,
             () = &mut cancelled => return Err(OpenError::Cancelled),
             () = sleep(PROGRESS_INTERVAL), if restore::is_pending(config) => {
-                context.extend_start_timeout("takes a restored backup over; a damaged one is repaired, which reads all of it");
+                context.extend_start_timeout("takes a restored backup over; a damaged one is repaired, which reads all \
+                    of it");
             }
         }
     }
 }
 
 /// Opens the node, and retries for at most [`CLOCK_WAIT_TIMEOUT`] while the clock is earlier than the restored backup.
-async fn open_with_clock_retry<T, F>(open: impl Fn() -> F, stop: &CancellationToken, report: impl Fn(&str)) -> Result<T, OpenError>
+async fn open_with_clock_retry<T, F>(
+    open: impl Fn() -> F,
+    stop: &CancellationToken,
+    report: impl Fn(&str),
+) -> Result<T, OpenError>
 where
     F: Future<Output = Result<T, OpenError>>,
 {
@@ -110,9 +121,15 @@ mod tests {
             open_with_clock_retry(open, stop, move |reason: &str| reports.borrow_mut().push(reason.to_owned()))
         };
         assert_eq!(succeed_on_attempt(4).await.ok(), Some(4));
-        assert_eq!(*reports.borrow(), ["the clock says noon, but the backup that was restored is of one: set the clock"; 3]);
+        assert_eq!(
+            *reports.borrow(),
+            ["the clock says noon, but the backup that was restored is of one: set the clock"; 3]
+        );
         let started = Instant::now();
-        assert!(matches!(succeed_on_attempt(u32::MAX).await, Err(OpenError::Restore(RestoreError::ClockBehind { .. }))));
+        assert!(matches!(
+            succeed_on_attempt(u32::MAX).await,
+            Err(OpenError::Restore(RestoreError::ClockBehind { .. }))
+        ));
         assert!(started.elapsed() * 30 > Duration::from_secs(60), "systemd gives up after 30 starts a minute");
         stop.cancel();
         assert!(succeed_on_attempt(u32::MAX).await.is_err() && attempts.get() == 1);

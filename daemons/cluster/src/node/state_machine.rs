@@ -1,7 +1,7 @@
 //! State machine of the node group: the facts that all nodes of the cluster agree on.
 //!
-//! It is small and rarely written: the cluster id, the number of slot groups, the enabled features, the epoch of the bucket table, and the members of
-//! the cluster ([`super::members`]).
+//! It is small and rarely written: the cluster id, the number of slot groups, the enabled features, the epoch of the
+//! bucket table, and the members of the cluster ([`super::members`]).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -24,8 +24,8 @@ const RAISE_FEATURES_VERSION: u8 = 2;
 const KIND_BOOTSTRAP: u8 = 1;
 const KIND_RAISE_FEATURES: u8 = 2;
 
-/// Newest features that this program knows (`docs/storage.md` §6). A cluster enables only features that all its nodes know. Programs that do not know
-/// them refuse its data.
+/// Newest features that this program knows (`docs/storage.md` §6). A cluster enables only features that all its nodes
+/// know. Programs that do not know them refuse its data.
 pub const FEATURE_VERSION: u32 = features::NEWEST;
 
 /// Layout of a cluster, fixed at bootstrap.
@@ -46,7 +46,13 @@ pub struct Layout {
 impl Layout {
     /// The layout of a new cluster.
     pub fn new(cluster_id: &str, shard_count: u16) -> Self {
-        Self { cluster_id: cluster_id.into(), bucket_count: BUCKETS, shard_count, features: features::SINGLE_NODE_AUTO, epoch: 1 }
+        Self {
+            cluster_id: cluster_id.into(),
+            bucket_count: BUCKETS,
+            shard_count,
+            features: features::SINGLE_NODE_AUTO,
+            epoch: 1,
+        }
     }
 
     /// Reads the layout from the database. `None`: there is none yet.
@@ -110,19 +116,20 @@ impl Layout {
     }
 }
 
-/// Describes a command of the node group for operators. Returns an empty text if the command comes from a newer program.
+/// Describes a command of the node group for operators. Returns an empty text if the command comes from a newer
+/// program.
 pub fn describe_command(command: &[u8]) -> String {
     let mut r = Reader::new(command);
     match (r.u8("version"), r.u8("kind")) {
-        (Ok(VERSION), Ok(KIND_BOOTSTRAP)) => {
-            Layout::decode(&mut r).map(|layout| format!("groups {}, features {}", layout.shard_count, layout.features)).unwrap_or_default()
-        }
+        (Ok(VERSION), Ok(KIND_BOOTSTRAP)) => Layout::decode(&mut r)
+            .map(|layout| format!("groups {}, features {}", layout.shard_count, layout.features))
+            .unwrap_or_default(),
         (Ok(RAISE_FEATURES_VERSION), Ok(KIND_RAISE_FEATURES)) => {
             r.u32("features").map(|features| format!("features {features}")).unwrap_or_default()
         }
-        (Ok(members::VERSION), _) => {
-            MemberChange::decode(&mut Reader::new(command.get(1..).unwrap_or_default())).map(|change| change.describe()).unwrap_or_default()
-        }
+        (Ok(members::VERSION), _) => MemberChange::decode(&mut Reader::new(command.get(1..).unwrap_or_default()))
+            .map(|change| change.describe())
+            .unwrap_or_default(),
         _ => String::new(),
     }
 }
@@ -230,18 +237,20 @@ impl NodeStateMachine {
                 let features = r.u32("features").unwrap_or(0);
                 layout.filter(|layout| layout.features < features).map(|layout| Layout { features, ..layout })
             }
-            (members::VERSION, Ok(_), Some(layout)) => match MemberChange::decode(&mut Reader::new(command.get(1..).unwrap_or_default())) {
-                Some(change) => {
-                    let mut members = Members::clone(&self.cluster_state.members());
-                    if !members.apply(change) {
-                        return Ok(false);
+            (members::VERSION, Ok(_), Some(layout)) => {
+                match MemberChange::decode(&mut Reader::new(command.get(1..).unwrap_or_default())) {
+                    Some(change) => {
+                        let mut members = Members::clone(&self.cluster_state.members());
+                        if !members.apply(change) {
+                            return Ok(false);
+                        }
+                        batch.put(Cf::Sys, sys(SysKind::Members, NODE_GROUP), members.encode_row());
+                        self.cluster_state.set_members(members);
+                        Some(Layout { features: layout.features.max(members::MULTI_NODE_FEATURES), ..layout })
                     }
-                    batch.put(Cf::Sys, sys(SysKind::Members, NODE_GROUP), members.encode_row());
-                    self.cluster_state.set_members(members);
-                    Some(Layout { features: layout.features.max(members::MULTI_NODE_FEATURES), ..layout })
+                    None => return Err(newer_version_error()),
                 }
-                None => return Err(newer_version_error()),
-            },
+            }
             _ => return Err(newer_version_error()),
         };
         let Some(layout) = layout else { return Ok(false) };
@@ -289,16 +298,22 @@ mod tests {
         let state = ClusterState::default();
         let mut machine = NodeStateMachine::new(db.clone(), state.clone());
         let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: 1, is_replay: false };
-        let mut apply =
-            |command| machine.apply(&context, vec![Entry { index: 1, term: 1, command }]).map(|responses| responses[0] == b"1"[..]);
+        let mut apply = |command| {
+            machine
+                .apply(&context, vec![Entry { index: 1, term: 1, command }])
+                .map(|responses| responses[0] == b"1"[..])
+        };
         assert!(!apply(Layout::raise_features_command(features::SINGLE_NODE_AUTO)).unwrap(), "there is no cluster yet");
         let old = Layout { features: features::INITIAL, ..Layout::new("c", 4) };
         assert_eq!(
-            [old.bootstrap_command(), Layout::raise_features_command(features::SINGLE_NODE_AUTO)].map(|command| describe_command(&command)),
+            [old.bootstrap_command(), Layout::raise_features_command(features::SINGLE_NODE_AUTO)]
+                .map(|command| describe_command(&command)),
             ["groups 4, features 1", "features 7"]
         );
         assert_eq!([&[3, 1][..], &[], &[1, 1, 9]].map(describe_command), ["", "", ""]);
-        assert!(apply(old.bootstrap_command()).unwrap() && !apply(Layout::new("other", 8).bootstrap_command()).unwrap());
+        assert!(
+            apply(old.bootstrap_command()).unwrap() && !apply(Layout::new("other", 8).bootstrap_command()).unwrap()
+        );
         assert_eq!(state.features(), features::INITIAL);
         assert!(
             apply(Layout::raise_features_command(features::SINGLE_NODE_AUTO)).unwrap()

@@ -42,7 +42,8 @@ pub(super) async fn accept_loop(shared: &Arc<Shared>, listener: std::net::TcpLis
                 }
             },
             Some(outcome) = handshakes.tasks.join_next(), if !handshakes.tasks.is_empty() => match outcome {
-                Ok(Some(node)) if connections.len() < PEER_CONNECTIONS_MAX => drop(connections.spawn(serve_node(Arc::clone(shared), node))),
+                Ok(Some(node)) if connections.len() < PEER_CONNECTIONS_MAX =>
+                    drop(connections.spawn(serve_node(Arc::clone(shared), node))),
                 // Dropping the connection makes the node dial again.
                 _ => {}
             },
@@ -67,8 +68,8 @@ struct PendingHandshakes {
 }
 
 impl PendingHandshakes {
-    /// Begins a handshake. If too many are in progress, first aborts the oldest handshake that does not come from a member's address. If all come
-    /// from members, aborts the oldest of them.
+    /// Begins a handshake. If too many are in progress, first aborts the oldest handshake that does not come from a
+    /// member's address. If all come from members, aborts the oldest of them.
     fn start(&mut self, shared: &Arc<Shared>, socket: TcpStream, remote: SocketAddr) {
         self.by_age.retain(|(handshake, _)| !handshake.is_finished());
         if self.by_age.len() >= PEER_HANDSHAKES_MAX {
@@ -77,14 +78,20 @@ impl PendingHandshakes {
                 handshake.abort();
             }
         }
-        // Do the handshake on another thread, so that the cryptography for unauthenticated clients does not delay heartbeats.
-        let handshake = self.tasks.spawn_on(handshake_inbound(Arc::clone(shared), socket, remote), shared.tunnels.runtime());
+        // Do the handshake on another thread, so that the cryptography for unauthenticated clients does not delay
+        // heartbeats.
+        let handshake =
+            self.tasks.spawn_on(handshake_inbound(Arc::clone(shared), socket, remote), shared.tunnels.runtime());
         self.by_age.push_back((handshake, shared.is_member_ip(remote.ip())));
     }
 }
 
 /// Does the handshake. `None`: the connection is refused.
-async fn handshake_inbound(shared: Arc<Shared>, mut socket: TcpStream, remote: SocketAddr) -> Option<AuthenticatedConn> {
+async fn handshake_inbound(
+    shared: Arc<Shared>,
+    mut socket: TcpStream,
+    remote: SocketAddr,
+) -> Option<AuthenticatedConn> {
     let outcome = async {
         move_to_current_runtime(&mut socket)?;
         handshake::exchange_preamble(&mut socket, false, shared.settings.insecure).await?;
@@ -106,8 +113,8 @@ async fn handshake_inbound(shared: Arc<Shared>, mut socket: TcpStream, remote: S
             tracing::debug!(%remote, "a node closed the connection in the handshake")
         }
         Ok(Err(err)) => {
-            // Nodes with the right token have their own log rate limit, so that warnings about unknown clients do not suppress warnings about these
-            // nodes.
+            // Nodes with the right token have their own log rate limit, so that warnings about unknown clients do not
+            // suppress warnings about these nodes.
             let limit = if matches!(err, HandshakeError::Refused(_)) { &REFUSED_NODE_LOG } else { &UNKNOWN_CLIENT_LOG };
             if let Some(suppressed) = limit.check() {
                 tracing::warn!(%remote, %err, suppressed, "a node was not let in");
@@ -147,8 +154,8 @@ fn is_disconnect(err: &io::Error) -> bool {
 }
 
 impl Shared {
-    /// Ends the older connection of a node. The new connection must take the returned lock before it begins, which waits for the older connection to
-    /// end.
+    /// Ends the older connection of a node. The new connection must take the returned lock before it begins, which
+    /// waits for the older connection to end.
     fn replace_inbound(&self, node: NodeId) -> (CancellationToken, Arc<tokio::sync::Mutex<()>>) {
         let mut inbound_conns = self.inbound_conns.lock();
         let inbound = inbound_conns.entry(node).or_default();
@@ -163,21 +170,27 @@ impl Shared {
         }
     }
 
-    /// Decides whether a node with a valid proof may connect. `allowed_ids`: ids of the nodes that `cluster.initNodes` lists at its address; `None`: there
-    /// is a token, so the address does not matter.
+    /// Decides whether a node with a valid proof may connect. `allowed_ids`: ids of the nodes that `cluster.initNodes`
+    /// lists at its address; `None`: there is a token, so the address does not matter.
     fn authorize(&self, hello: &pb::Hello, remote: IpAddr, allowed_ids: Option<&[u16]>) -> Result<(), String> {
         let (settings, node) = (&self.settings, hello.node);
         if node == u32::from(settings.node.0) {
-            let advice = "give each one of its own (cluster.nodeId); if the address is that of this node itself, correct it";
+            let advice =
+                "give each one of its own (cluster.nodeId); if the address is that of this node itself, correct it";
             return Err(format!("both nodes have the number {node}: {advice}"));
         }
         if hello.lease_ms != lease_ms(settings) {
             let (ours, theirs) = (lease_ms(settings), hello.lease_ms);
-            return Err(format!("raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set it alike", settings.node));
+            return Err(format!(
+                "raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set it alike",
+                settings.node
+            ));
         }
         if allowed_ids.is_some_and(|allowed_ids| !allowed_ids.iter().any(|id| u32::from(*id) == node)) {
             let text = "without cluster.token only nodes of cluster.initNodes are let in, from the addresses there";
-            return Err(format!("{text}: set the same cluster.token on all nodes, or the address of node {node} in the list"));
+            return Err(format!(
+                "{text}: set the same cluster.token on all nodes, or the address of node {node} in the list"
+            ));
         }
         if hello.purpose() == Purpose::Join {
             return Ok(());
@@ -190,7 +203,8 @@ impl Shared {
             return Err(format!("node {node} belongs to another cluster than node {}", settings.node));
         }
         self.refuse_duplicate(hello, remote)?;
-        let is_unknown = self.peers.borrow().as_ref().is_some_and(|peers| !peers.iter().any(|peer| u32::from(peer.node.0) == node));
+        let is_unknown =
+            self.peers.borrow().as_ref().is_some_and(|peers| !peers.iter().any(|peer| u32::from(peer.node.0) == node));
         if is_unknown {
             return Err(removed_message(NodeId(u16::try_from(node).unwrap_or(0))));
         }
@@ -200,11 +214,13 @@ impl Shared {
     /// Whether a member was last reached at this IP address.
     fn is_member_ip(&self, remote: IpAddr) -> bool {
         let (members, address_book) = (self.members(), self.address_book.borrow());
-        let mut addresses = members.into_iter().filter_map(|node| address_book.last_good(node)?.parse::<SocketAddr>().ok());
+        let mut addresses =
+            members.into_iter().filter_map(|node| address_book.last_good(node)?.parse::<SocketAddr>().ok());
         addresses.any(|address| address.ip().to_canonical() == remote.to_canonical())
     }
 
-    /// Ids of the nodes in `cluster.initNodes` whose host has this address. `None`: there is a token, so the address does not matter.
+    /// Ids of the nodes in `cluster.initNodes` whose host has this address. `None`: there is a token, so the address
+    /// does not matter.
     async fn listed_ids_at(&self, remote: IpAddr) -> Option<Vec<u16>> {
         if !self.settings.token.is_empty() {
             return None;

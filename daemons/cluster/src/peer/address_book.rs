@@ -1,7 +1,8 @@
 //! Addresses of other nodes. Pure functions.
 //!
-//! The list of members has the address that a node had when it joined. The node may have moved since, so all known addresses are tried. A wrong
-//! address does no harm, because the node that answers must send its id and prove that it knows the token.
+//! The list of members has the address that a node had when it joined. The node may have moved since, so all known
+//! addresses are tried. A wrong address does no harm, because the node that answers must send its id and prove that it
+//! knows the token.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -12,8 +13,8 @@ use super::handshake::HandshakeError;
 use super::links::LinkSettings;
 use crate::limits::CLUSTER_NODES_MAX;
 
-/// Number of reported addresses that are kept for each node. This is more than all other nodes can report at one time, so a current address is never
-/// dropped.
+/// Number of reported addresses that are kept for each node. This is more than all other nodes can report at one time,
+/// so a current address is never dropped.
 const REPORTED_MAX: usize = 2 * CLUSTER_NODES_MAX;
 
 /// Learnt addresses of other nodes.
@@ -28,7 +29,9 @@ pub(super) struct AddressBook {
 impl AddressBook {
     /// Reads the file of an earlier process. Invalid lines are ignored.
     pub(super) fn parse(text: &str) -> Self {
-        let line = |line: &str| line.split_once(' ').and_then(|(node, address)| Some((NodeId(node.parse().ok()?), address.to_owned())));
+        let line = |line: &str| {
+            line.split_once(' ').and_then(|(node, address)| Some((NodeId(node.parse().ok()?), address.to_owned())))
+        };
         Self { last_good: text.lines().filter_map(line).collect(), reported: BTreeMap::new() }
     }
 
@@ -77,7 +80,8 @@ impl AddressBook {
     }
 }
 
-/// Address of this node for the others. It is taken from the configuration, or else from the local end of a connection to one of them.
+/// Address of this node for the others. It is taken from the configuration, or else from the local end of a connection
+/// to one of them.
 pub(super) fn advertised_address(settings: &LinkSettings, listen_addr: SocketAddr, local_ip: IpAddr) -> String {
     let listed = settings.init_nodes.iter().find(|listed| listed.id == settings.node.0).map(|listed| &listed.addr);
     match settings.server_addr.as_ref().or(listed) {
@@ -87,8 +91,9 @@ pub(super) fn advertised_address(settings: &LinkSettings, listen_addr: SocketAdd
     }
 }
 
-/// Combines the IP address from which a node connects with the port that it reports. This finds a node in a container, which does not know its outer
-/// address, if the container publishes the same port. It also helps when the configuration of the node has an old address.
+/// Combines the IP address from which a node connects with the port that it reports. This finds a node in a container,
+/// which does not know its outer address, if the container publishes the same port. It also helps when the
+/// configuration of the node has an old address.
 pub(super) fn observed_address(remote_ip: IpAddr, advertised: &str) -> Option<String> {
     let port = advertised.rsplit_once(':')?.1.parse().ok()?;
     Some(SocketAddr::new(remote_ip.to_canonical(), port).to_string())
@@ -102,10 +107,15 @@ pub(super) fn describe_failures(listed: &str, mut failures: Vec<(String, Handsha
     failures.fold(first, |text, (address, err)| format!("{text}; at {address}: {err}"))
 }
 
-/// Explains why a member does not answer. If another node answers at its address, the text says how to remove the member.
+/// Explains why a member does not answer. If another node answers at its address, the text says how to remove the
+/// member.
 pub(super) fn explain_unreachable(node: NodeId, listed: &str, failures: Vec<(String, HandshakeError)>) -> String {
     let is_replaced = failures.iter().any(|(_, err)| matches!(err, HandshakeError::WrongNode { .. }));
-    let advice = if is_replaced { format!(". If node {node} is lost for good: `wkctl nodes remove {node}`") } else { String::new() };
+    let advice = if is_replaced {
+        format!(". If node {node} is lost for good: `wkctl nodes remove {node}`")
+    } else {
+        String::new()
+    };
     describe_failures(listed, failures) + &advice
 }
 
@@ -134,7 +144,10 @@ mod tests {
         assert_eq!(book.candidates(NODE, known()), ["moved:1", "joined:1", "settings:1"]);
 
         let reloaded = AddressBook::parse(&format!("{}nonsense\n7\n", book.to_text()));
-        assert_eq!((reloaded.last_good(NODE), reloaded.candidates(NODE, known())), (Some("moved:1"), book.candidates(NODE, known())));
+        assert_eq!(
+            (reloaded.last_good(NODE), reloaded.candidates(NODE, known())),
+            (Some("moved:1"), book.candidates(NODE, known()))
+        );
         for number in 0..100 {
             book.record_reported(NODE, format!("another:{number}"));
         }
@@ -160,7 +173,8 @@ mod tests {
         };
         assert_eq!(advertised_address(&settings, wildcard, local_ip), "10.0.0.2:11110");
         assert_eq!(advertised_address(&settings, "127.0.0.1:7".parse().unwrap(), local_ip), "127.0.0.1:7");
-        settings.init_nodes = vec![PeerNode { id: 1, addr: host_port("one") }, PeerNode { id: 2, addr: host_port("two") }];
+        settings.init_nodes =
+            vec![PeerNode { id: 1, addr: host_port("one") }, PeerNode { id: 2, addr: host_port("two") }];
         assert_eq!(advertised_address(&settings, wildcard, local_ip), "two:4");
         settings.server_addr = Some(host_port("here"));
         assert_eq!(advertised_address(&settings, wildcard, local_ip), "here:4");
@@ -173,8 +187,10 @@ mod tests {
     #[test]
     fn failure_text_starts_with_listed_address_and_advises_removal() {
         let no_response = || HandshakeError::Refused("no answer".into());
-        let failures =
-            vec![("moved:1".to_owned(), no_response()), ("joined:1".to_owned(), HandshakeError::WrongNode { actual: 4, expected: NODE })];
+        let failures = vec![
+            ("moved:1".to_owned(), no_response()),
+            ("joined:1".to_owned(), HandshakeError::WrongNode { actual: 4, expected: NODE }),
+        ];
         assert_eq!(
             explain_unreachable(NODE, "joined:1", failures),
             "node 4 answers there, not 2; at moved:1: no answer. If node 2 is lost for good: `wkctl nodes remove 2`"

@@ -1,7 +1,7 @@
 //! Raft messages to other nodes. All requests and append streams to a node share one connection.
 //!
-//! Raft calls this from its own threads, while the sockets stay on the thread of [`super::links`]. Bounded queues connect the two. When a connection
-//! ends, all its open requests fail with [`NetworkError::Lost`].
+//! Raft calls this from its own threads, while the sockets stay on the thread of [`super::links`]. Bounded queues
+//! connect the two. When a connection ends, all its open requests fail with [`NetworkError::Lost`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ use super::snapshot;
 use super::tls::PeerStream;
 use super::tracker::PeerStatus;
 use crate::limits::{
-    APPENDS_IN_FLIGHT_MAX, JOIN_TIMEOUT, PEER_FRAME_BYTES_MAX, PEER_QUEUE_FRAMES_MAX, PEER_STATE_INTERVAL, UNREACHABLE_AFTER,
+    APPENDS_IN_FLIGHT_MAX, JOIN_TIMEOUT, PEER_FRAME_BYTES_MAX, PEER_QUEUE_FRAMES_MAX, PEER_STATE_INTERVAL,
+    UNREACHABLE_AFTER,
 };
 
 type CallResult = Result<Bytes, NetworkError>;
@@ -69,9 +70,10 @@ impl RpcClient {
     async fn read_responses(&self, mut reader: impl AsyncRead + Unpin) -> std::io::Result<()> {
         loop {
             let frame = frame::read(&mut reader, PEER_FRAME_BYTES_MAX).await?;
-            let response = if frame.kind & REFUSAL_BITS == REFUSAL_BITS { Err(NetworkError::Refused) } else { Ok(frame.body) };
-            // If the request was cancelled, it is no longer in the map. Otherwise its queue has room, because the number of unanswered frames is
-            // limited.
+            let response =
+                if frame.kind & REFUSAL_BITS == REFUSAL_BITS { Err(NetworkError::Refused) } else { Ok(frame.body) };
+            // If the request was cancelled, it is no longer in the map. Otherwise its queue has room, because the
+            // number of unanswered frames is limited.
             if let Some(sender) = self.inner.pending.lock().get(&frame.stream_id) {
                 drop(sender.try_send(response));
             }
@@ -110,8 +112,12 @@ pub(super) async fn run(shared: &Arc<Shared>, node: NodeId, mut conn: Box<dyn Pe
     let address = shared.advertised_address(&mut conn);
     let (reader, writer) = tokio::io::split(conn);
     let (frame_tx, frames) = mpsc::channel(PEER_QUEUE_FRAMES_MAX);
-    let inner =
-        Inner { frame_tx: frame_tx.clone(), pending: Mutex::default(), next_stream_id: AtomicU32::new(0), runtime: Handle::current() };
+    let inner = Inner {
+        frame_tx: frame_tx.clone(),
+        pending: Mutex::default(),
+        next_stream_id: AtomicU32::new(0),
+        runtime: Handle::current(),
+    };
     let client = RpcClient { inner: Arc::new(inner) };
     shared.clients.lock().insert(node, client.clone());
     let guard = ConnGuard { shared, node, client };
@@ -173,7 +179,14 @@ impl PeerNetwork {
 }
 
 impl Network for PeerNetwork {
-    fn call(&self, target: NodeId, group: GroupId, kind: RpcKind, frame: Bytes, timeout: Duration) -> BoxFuture<'static, CallResult> {
+    fn call(
+        &self,
+        target: NodeId,
+        group: GroupId,
+        kind: RpcKind,
+        frame: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'static, CallResult> {
         let client = self.client(target);
         let request = async move {
             let mut call = client?.start_call(kind as u8, group, 1);
@@ -183,7 +196,8 @@ impl Network for PeerNetwork {
         Box::pin(async move { tokio::time::timeout(timeout, request).await.unwrap_or(Err(NetworkError::Lost)) })
     }
 
-    /// Ignores `_idle_timeout`, because a sync on a busy disk may take longer. If the other node is lost, the connection ends, which also ends the stream.
+    /// Ignores `_idle_timeout`, because a sync on a busy disk may take longer. If the other node is lost, the
+    /// connection ends, which also ends the stream.
     fn append(&self, target: NodeId, group: GroupId, frames: Frames, _idle_timeout: Duration) -> Replies {
         match self.client(target) {
             Err(error) => Box::pin(futures_util::stream::iter([Err(error)])),
@@ -198,7 +212,9 @@ impl Network for PeerNetwork {
         let shared = Arc::clone(&self.0);
         Box::pin(async move {
             let runtime = shared.runtime.clone();
-            let task = AbortOnDropHandle::new(runtime.spawn(async move { snapshot::send(&shared, target, group, frames).await }));
+            let task = AbortOnDropHandle::new(
+                runtime.spawn(async move { snapshot::send(&shared, target, group, frames).await }),
+            );
             task.await.unwrap_or(Err(NetworkError::Lost))
         })
     }
@@ -216,7 +232,8 @@ impl Network for PeerNetwork {
     }
 }
 
-/// Asks a node to propose a command of the node group. Returns the response. `None`: the node does not lead the group, or does not answer.
+/// Asks a node to propose a command of the node group. Returns the response. `None`: the node does not lead the group,
+/// or does not answer.
 pub(super) async fn forward_proposal(shared: &Shared, node: NodeId, command: Bytes) -> Option<Bytes> {
     let mut call = shared.clients.lock().get(&node).cloned()?.start_call(PROPOSE, GroupId(0), 1);
     call.send(command).await.ok()?;
@@ -224,13 +241,22 @@ pub(super) async fn forward_proposal(shared: &Shared, node: NodeId, command: Byt
 }
 
 /// Asks the node at an address to let this node join. Adds the address of this node to the request.
-pub(super) async fn request_join(shared: &Arc<Shared>, address: &str, request: pb::JoinRequest) -> Result<pb::JoinReply, HandshakeError> {
+pub(super) async fn request_join(
+    shared: &Arc<Shared>,
+    address: &str,
+    request: pb::JoinRequest,
+) -> Result<pb::JoinReply, HandshakeError> {
     let mut conn = shared.connect(address, None, Purpose::Join).await?;
     let request = pb::JoinRequest { address: shared.advertised_address(&mut conn), ..request };
-    frame::write(&mut conn, &Frame { kind: JOIN, stream_id: 0, group: GroupId(0), body: request.encode_to_vec().into() }).await?;
+    frame::write(
+        &mut conn,
+        &Frame { kind: JOIN, stream_id: 0, group: GroupId(0), body: request.encode_to_vec().into() },
+    )
+    .await?;
     conn.flush().await?;
-    let response =
-        tokio::time::timeout(JOIN_TIMEOUT, frame::read(&mut conn, PEER_FRAME_BYTES_MAX)).await.map_err(std::io::Error::from)??;
+    let response = tokio::time::timeout(JOIN_TIMEOUT, frame::read(&mut conn, PEER_FRAME_BYTES_MAX))
+        .await
+        .map_err(std::io::Error::from)??;
     pb::JoinReply::decode(response.body).map_err(|_| HandshakeError::Malformed)
 }
 
@@ -256,7 +282,8 @@ impl AppendStream {
             // Cancel-safe: a frame or an answer is either received or still in its queue.
             tokio::select! {
                 biased;
-                response = self.call.responses.recv() => return Some(self.on_response(response.unwrap_or(Err(NetworkError::Lost)))),
+                response = self.call.responses.recv() =>
+                    return Some(self.on_response(response.unwrap_or(Err(NetworkError::Lost)))),
                 frame = frames.next() => match frame {
                     None => self.frames = None,
                     Some(frame) => {

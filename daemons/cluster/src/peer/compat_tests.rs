@@ -1,4 +1,5 @@
-//! Recorded messages between nodes of release 146c57d0. Nodes of that release send them during an upgrade, so they must stay readable.
+//! Recorded messages between nodes of release 146c57d0. Nodes of that release send them during an upgrade, so they must
+//! stay readable.
 
 use prost::Message;
 use wk_proto::peer::v1::{Hello, JoinReply, JoinRequest, Proof, State, Verdict};
@@ -14,8 +15,10 @@ fn reencoded_len<M: Message + Default>(bytes: &[u8]) -> Option<usize> {
 fn messages_of_earlier_release_keep_all_fields() {
     for line in GOLDEN_MESSAGES.lines() {
         let (name, hex) = line.split_once(' ').unwrap();
-        let bytes: Vec<u8> =
-            (0..hex.len()).step_by(2).map(|offset| u8::from_str_radix(hex.get(offset..offset + 2).unwrap(), 16).unwrap()).collect();
+        let bytes: Vec<u8> = (0..hex.len())
+            .step_by(2)
+            .map(|offset| u8::from_str_radix(hex.get(offset..offset + 2).unwrap(), 16).unwrap())
+            .collect();
         let len = match name {
             "hello" => reencoded_len::<Hello>(&bytes),
             "proof" => reencoded_len::<Proof>(&bytes),

@@ -79,7 +79,12 @@ async fn dial_loop(shared: Arc<Shared>, node: NodeId) {
 }
 
 /// Returns when the known addresses of a node have changed.
-async fn wait_for_address_change(shared: &Shared, node: NodeId, addresses: &[String], book_rx: &mut watch::Receiver<AddressBook>) {
+async fn wait_for_address_change(
+    shared: &Shared,
+    node: NodeId,
+    addresses: &[String],
+    book_rx: &mut watch::Receiver<AddressBook>,
+) {
     // This never fails, because the sender lives in `shared`.
     while book_rx.changed().await.is_ok() && shared.addresses_of(node) == addresses {}
 }
@@ -93,8 +98,11 @@ impl Shared {
     /// All possible addresses of a node, the best one first.
     pub(super) fn addresses_of(&self, node: NodeId) -> Vec<String> {
         let LinkSettings { seeds, init_nodes, .. } = &self.settings;
-        let configured =
-            seeds.iter().chain(init_nodes).filter(|configured| configured.id == node.0).map(|configured| configured.addr.to_string());
+        let configured = seeds
+            .iter()
+            .chain(init_nodes)
+            .filter(|configured| configured.id == node.0)
+            .map(|configured| configured.addr.to_string());
         let known: Vec<String> = self.member_address(node).into_iter().chain(configured).collect();
         self.address_book.borrow().candidates(node, known)
     }
@@ -110,15 +118,16 @@ impl Shared {
         advertised_address(&self.settings, self.address, local_ip)
     }
 
-    /// Records an address that was reported for a node. Does nothing if `cluster.token` is not set, because then anybody could report an address.
+    /// Records an address that was reported for a node. Does nothing if `cluster.token` is not set, because then
+    /// anybody could report an address.
     pub(super) fn record_reported_address(&self, node: NodeId, address: String) {
         if !self.settings.token.is_empty() {
             self.address_book.send_if_modified(|address_book| address_book.record_reported(node, address));
         }
     }
 
-    /// Dials all addresses of a node in parallel, each a little later than the one before. Returns the first connection, or the errors of all
-    /// addresses.
+    /// Dials all addresses of a node in parallel, each a little later than the one before. Returns the first
+    /// connection, or the errors of all addresses.
     pub(super) async fn dial_any(
         &self,
         node: NodeId,
@@ -136,7 +145,8 @@ impl Shared {
                 }
             }
         };
-        let (mut attempts, mut failures) = ((0..).zip(addresses).map(dial).collect::<FuturesUnordered<_>>(), Vec::new());
+        let (mut attempts, mut failures) =
+            ((0..).zip(addresses).map(dial).collect::<FuturesUnordered<_>>(), Vec::new());
         while let Some(result) = attempts.next().await {
             match result {
                 Ok(found) => return Ok(found),
@@ -150,7 +160,8 @@ impl Shared {
 /// Reads the addresses that an earlier process has saved.
 pub(super) fn load_address_book(file: Option<&Path>) -> AddressBook {
     // The error is ignored: the other known addresses are tried.
-    file.and_then(|file| std::fs::read_to_string(file).ok()).map_or_else(AddressBook::default, |text| AddressBook::parse(&text))
+    file.and_then(|file| std::fs::read_to_string(file).ok())
+        .map_or_else(AddressBook::default, |text| AddressBook::parse(&text))
 }
 
 /// Saves the addresses of other nodes for the next process. Never returns.

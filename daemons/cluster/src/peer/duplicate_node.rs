@@ -1,5 +1,6 @@
-//! Detects two machines with the same node id: one of them is a clone, or has a copy of the data folder. The machine that answers at the address of
-//! the node is accepted, and the other one is refused. Operators are told, because the refused one may be the original.
+//! Detects two machines with the same node id: one of them is a clone, or has a copy of the data folder. The machine
+//! that answers at the address of the node is accepted, and the other one is refused. Operators are told, because the
+//! refused one may be the original.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -63,13 +64,14 @@ impl Shared {
     /// Refuses a second machine while the accepted one is connected.
     pub(super) fn refuse_duplicate(&self, hello: &Hello, ip: IpAddr) -> Result<(), String> {
         let node = NodeId(u16::try_from(hello.node).unwrap_or(0));
-        let accepted = self.incarnations.accepted.lock().get(&node).copied().filter(|_| self.clients.lock().contains_key(&node));
+        let accepted =
+            self.incarnations.accepted.lock().get(&node).copied().filter(|_| self.clients.lock().contains_key(&node));
         if is_duplicate(accepted, hello.life) {
             self.incarnations.record_refusal(node, ip.to_canonical(), Instant::now());
             let address = self.address_of(node).unwrap_or_default();
             return Err(format!(
-                "node {node} runs at {address}, and another machine has the same number: stop one of them. A clone gets an empty data folder and a \
-                 cluster.nodeId of its own"
+                "node {node} runs at {address}, and another machine has the same number: stop one of them. A clone \
+                 gets an empty data folder and a cluster.nodeId of its own"
             ));
         }
         Ok(())
@@ -95,13 +97,18 @@ mod tests {
 
     #[test]
     fn duplicate_is_reported_while_refusals_continue() {
-        let (incarnations, node, ip, started) = (Incarnations::new().unwrap(), NodeId(2), IpAddr::from([10, 0, 0, 2]), Instant::now());
+        let (incarnations, node, ip, started) =
+            (Incarnations::new().unwrap(), NodeId(2), IpAddr::from([10, 0, 0, 2]), Instant::now());
         let at = |secs| started + std::time::Duration::from_secs(secs);
         let refuse = |secs| {
             incarnations.record_refusal(node, ip, at(secs));
             incarnations.duplicate_ip(node, at(secs)).is_some()
         };
-        assert_eq!([0, 1, 60, 62, 64, 66].map(refuse), [false, false, false, false, false, true], "two restarts, then a twin");
+        assert_eq!(
+            [0, 1, 60, 62, 64, 66].map(refuse),
+            [false, false, false, false, false, true],
+            "two restarts, then a twin"
+        );
         assert_eq!([70, 72].map(|secs| incarnations.duplicate_ip(node, at(secs))), [Some(ip), None]);
     }
 }

@@ -1,4 +1,5 @@
-//! Frames between nodes: `u32 length, u8 kind, u32 stream, u32 group, body`, big endian. The length counts everything after itself.
+//! Frames between nodes: `u32 length, u8 kind, u32 stream, u32 group, body`, big endian. The length counts everything
+//! after itself.
 
 use std::io;
 
@@ -42,7 +43,8 @@ pub(crate) struct Frame {
 pub(crate) async fn read<R: AsyncRead + Unpin>(reader: &mut R, body_bytes_max: usize) -> io::Result<Frame> {
     let length = usize::try_from(reader.read_u32().await?).unwrap_or(usize::MAX);
     let length = length.checked_sub(HEADER_BYTES).filter(|length| *length <= body_bytes_max);
-    let length = length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a frame has an impossible length"))?;
+    let length =
+        length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a frame has an impossible length"))?;
     let kind = reader.read_u8().await?;
     let stream_id = reader.read_u32().await?;
     let group = GroupId(reader.read_u32().await?);
@@ -58,7 +60,8 @@ pub(crate) async fn read<R: AsyncRead + Unpin>(reader: &mut R, body_bytes_max: u
 }
 
 pub(crate) async fn write<W: AsyncWrite + Unpin>(writer: &mut W, frame: &Frame) -> io::Result<()> {
-    let length = u32::try_from(frame.body.len() + HEADER_BYTES).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+    let length =
+        u32::try_from(frame.body.len() + HEADER_BYTES).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
     let mut header = BytesMut::with_capacity(4 + HEADER_BYTES);
     header.put_u32(length);
     header.put_u8(frame.kind);
@@ -93,7 +96,12 @@ mod tests {
         let (client, mut server) = tokio::io::duplex(1 << 10);
         let (out, frames) = mpsc::channel(4);
         let write_task = tokio::spawn(write_loop(frames, client));
-        let sent = [0, 3, 100_000].map(|size| Frame { kind: APPEND, stream_id: 7, group: GroupId(33), body: Bytes::from(vec![5; size]) });
+        let sent = [0, 3, 100_000].map(|size| Frame {
+            kind: APPEND,
+            stream_id: 7,
+            group: GroupId(33),
+            body: Bytes::from(vec![5; size]),
+        });
         let sending = async {
             for frame in &sent {
                 out.send(frame.clone()).await.unwrap();
@@ -110,6 +118,9 @@ mod tests {
         for invalid in [[0, 0, 0, 8], [0xff; 4], [0, 1, 0, 0]] {
             assert_eq!(read(&mut &invalid[..], 100).await.unwrap_err().kind(), io::ErrorKind::InvalidData);
         }
-        assert_eq!(read(&mut &[0, 0, 0, 10, 1, 0, 0, 0, 1, 0, 0, 0, 1][..], 100).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(
+            read(&mut &[0, 0, 0, 10, 1, 0, 0, 0, 1, 0, 0, 0, 1][..], 100).await.unwrap_err().kind(),
+            io::ErrorKind::UnexpectedEof
+        );
     }
 }

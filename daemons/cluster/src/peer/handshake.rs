@@ -1,5 +1,5 @@
-//! Handshake of a connection between nodes. Both sides say which node they are, and prove that they know `cluster.token`. If this fails, both sides
-//! log what to do.
+//! Handshake of a connection between nodes. Both sides say which node they are, and prove that they know
+//! `cluster.token`. If this fails, both sides log what to do.
 //!
 //! The dialling side sends its proof first, so an attacker who dials this port learns nothing about the token.
 
@@ -28,7 +28,10 @@ pub enum HandshakeError {
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The other side is not the cluster port of a node.
-    #[error("what answers there is no cluster port of WuKongIM: look at the address; the port is that of cluster.addr, 11110 by default")]
+    #[error(
+        "what answers there is no cluster port of WuKongIM: look at the address; the port is that of cluster.addr, \
+         11110 by default"
+    )]
     NotANode,
     /// Only one side uses encryption.
     #[error("cluster.insecure differs between the two nodes: set it alike")]
@@ -131,13 +134,17 @@ impl Handshake<'_> {
     }
 
     /// First step of the dialling side: exchanges the descriptions, so that it knows which node answers.
-    pub async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(&self, socket: &mut S) -> Result<HelloPair, HandshakeError> {
+    pub async fn exchange_hellos<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        socket: &mut S,
+    ) -> Result<HelloPair, HandshakeError> {
         let ours = send(socket, &self.hello()?).await?;
         let (peer_hello, theirs) = receive(socket).await?;
         Ok(HelloPair { ours, theirs, peer_hello })
     }
 
-    /// Second step of the dialling side: exchanges the proofs. Returns the description of the other side, now authenticated.
+    /// Second step of the dialling side: exchanges the proofs. Returns the description of the other side, now
+    /// authenticated.
     pub async fn exchange_proofs<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         socket: &mut S,
@@ -154,7 +161,8 @@ impl Handshake<'_> {
         }
     }
 
-    /// Handshake of the side that was dialled. Returns the description of the other side after it has proved the token and `authorize` has accepted it.
+    /// Handshake of the side that was dialled. Returns the description of the other side after it has proved the token
+    /// and `authorize` has accepted it.
     ///
     /// # Errors
     /// [`HandshakeError`]. A refusal is also sent to the other side.
@@ -220,7 +228,11 @@ mod tests {
         let token_error = || Err(HandshakeError::TokenMismatch.to_string());
         assert_eq!(run_handshake(["a secret", "another"], [1, 1], true).await, [token_error(), token_error()]);
         assert_eq!(run_handshake(["", "another"], [1, 1], true).await, [token_error(), token_error()]);
-        assert_eq!(run_handshake(["a secret", "a secret"], [1, 2], true).await, [token_error(), token_error()], "a man in the middle");
+        assert_eq!(
+            run_handshake(["a secret", "a secret"], [1, 2], true).await,
+            [token_error(), token_error()],
+            "a man in the middle"
+        );
         let refused = || Err("not here".to_owned());
         assert_eq!(run_handshake(["a secret", "a secret"], [1, 1], false).await, [refused(), refused()]);
     }
@@ -229,8 +241,10 @@ mod tests {
     async fn preamble_detects_non_nodes_and_encryption_mismatch() {
         let negotiate = |insecure: [bool; 2]| async move {
             let (mut client, mut server) = tokio::io::duplex(4096);
-            let (dialer_result, acceptor_result) =
-                tokio::join!(exchange_preamble(&mut client, true, insecure[0]), exchange_preamble(&mut server, false, insecure[1]));
+            let (dialer_result, acceptor_result) = tokio::join!(
+                exchange_preamble(&mut client, true, insecure[0]),
+                exchange_preamble(&mut server, false, insecure[1])
+            );
             [dialer_result, acceptor_result].map(|negotiate| negotiate.map_err(|err| err.to_string()))
         };
         assert_eq!(negotiate([false, false]).await, [Ok(()), Ok(())]);

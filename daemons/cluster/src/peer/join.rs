@@ -14,7 +14,8 @@ use crate::config::Config;
 use crate::files::replace;
 use crate::limits::{JOIN_RETRY_DELAY, WAIT_REPORT_INTERVAL};
 
-/// File with a random number, used until the data folder has an identity. The cluster recognizes a node by this number when it asks to join again.
+/// File with a random number, used until the data folder has an identity. The cluster recognizes a node by this number
+/// when it asks to join again.
 const JOIN_NONCE_FILE: &str = "born";
 
 /// A node cannot join its cluster.
@@ -47,14 +48,19 @@ struct JoinRound {
     details: String,
 }
 
-/// Joins a node with an empty folder to its cluster. Returns the id of the cluster. `None`: there is no cluster, and this node has to create it.
-/// Retries until it is let in or refused, because other nodes may start later. `on_wait` is called with the reason for waiting.
-pub async fn find_cluster(links: &Links, config: &Config, on_wait: impl Fn(String)) -> Result<Option<String>, JoinError> {
+/// Joins a node with an empty folder to its cluster. Returns the id of the cluster. `None`: there is no cluster, and
+/// this node has to create it. Retries until it is let in or refused, because other nodes may start later. `on_wait` is
+/// called with the reason for waiting.
+pub async fn find_cluster(
+    links: &Links,
+    config: &Config,
+    on_wait: impl Fn(String),
+) -> Result<Option<String>, JoinError> {
     let peers = &config.peers;
     let node = config.node;
     let nonce = load_or_create_nonce(&config.folder)?;
-    // Only `cluster.initNodes` decides which node creates the cluster: the node with the lowest id, after all others have answered that they have no
-    // cluster.
+    // Only `cluster.initNodes` decides which node creates the cluster: the node with the lowest id, after all others
+    // have answered that they have no cluster.
     let is_founder = peers.seeds.is_empty() && peers.init_nodes.iter().all(|other| other.id >= node.0);
     let (mut reported, mut next_report_at) = (String::new(), Instant::now());
     loop {
@@ -100,7 +106,9 @@ async fn request_join(
             Err(err) => return Ok(record_wait_reason(join_round, &address, &err.to_string())),
         };
         match reply {
-            pb::JoinReply { refusal, .. } if !refusal.is_empty() => return Err(JoinError::Refused { node: config.node, reason: refusal }),
+            pb::JoinReply { refusal, .. } if !refusal.is_empty() => {
+                return Err(JoinError::Refused { node: config.node, reason: refusal });
+            }
             pb::JoinReply { cluster, .. } if !cluster.is_empty() => return Ok(Some(cluster)),
             pb::JoinReply { empty: true, .. } => {
                 join_round.empty_nodes += 1;
@@ -132,7 +140,10 @@ fn load_or_create_nonce(folder: &Path) -> Result<u64, JoinError> {
     Ok(nonce)
 }
 
-const _: () = assert!(JOIN_RETRY_DELAY.as_millis() < Duration::from_secs(1).as_millis(), "nodes that start together find each other soon");
+const _: () = assert!(
+    JOIN_RETRY_DELAY.as_millis() < Duration::from_secs(1).as_millis(),
+    "nodes that start together find each other soon"
+);
 
 #[cfg(test)]
 mod tests {

@@ -116,8 +116,8 @@ pub(super) struct Shared {
 /// Lock for parallel connection attempts to one node.
 pub(super) type HandshakeLock = tokio::sync::Mutex<()>;
 
-/// Lets only one connection from a node be served at a time. A new connection cancels the older one through `stop`, and waits on `running` until the
-/// older one has finished.
+/// Lets only one connection from a node be served at a time. A new connection cancels the older one through `stop`, and
+/// waits on `running` until the older one has finished.
 #[derive(Default)]
 pub(super) struct InboundConn {
     pub(super) stop: CancellationToken,
@@ -244,7 +244,9 @@ impl Links {
         let mut status = self.shared.tracker.lock().peer_status(std::time::Instant::now(), node);
         status.is_connected = self.shared.clients.lock().contains_key(&node);
         // Show the address that has answered, because a node in a container may report a wrong one.
-        if let (Some(state), Some(last_good)) = (&mut status.last_state, self.shared.address_book.borrow().last_good(node)) {
+        if let (Some(state), Some(last_good)) =
+            (&mut status.last_state, self.shared.address_book.borrow().last_good(node))
+        {
             last_good.clone_into(&mut state.address);
         }
         status
@@ -318,13 +320,14 @@ impl Links {
         task.await.map_err(io::Error::other)?
     }
 
-    /// Asks another node to propose a command of the node group. Returns the response. `None`: the node does not lead the group, or does not answer.
+    /// Asks another node to propose a command of the node group. Returns the response. `None`: the node does not lead
+    /// the group, or does not answer.
     pub async fn forward_proposal(&self, node: NodeId, command: Bytes) -> Option<Bytes> {
         client::forward_proposal(&self.shared, node, command).await
     }
 
-    /// Finds an address at which a joining node answers. Also returns this node's own address on that connection. `advertised`: the address that the
-    /// joining node reports for itself.
+    /// Finds an address at which a joining node answers. Also returns this node's own address on that connection.
+    /// `advertised`: the address that the joining node reports for itself.
     ///
     /// # Errors
     /// The reasons why no address answers.
@@ -333,7 +336,8 @@ impl Links {
         let task = self.shared.runtime.spawn(async move {
             let addresses = shared.address_book.borrow().candidates(node, [advertised.clone()]);
             let found = shared.dial_any(node, Purpose::Join, &addresses).await;
-            let (address, mut conn) = found.map_err(|failures| address_book::describe_failures(&advertised, failures))?;
+            let (address, mut conn) =
+                found.map_err(|failures| address_book::describe_failures(&advertised, failures))?;
             Ok((address, shared.advertised_address(&mut conn)))
         });
         task.await.map_err(|err| err.to_string())?
@@ -342,8 +346,10 @@ impl Links {
     /// Id of the cluster to which the node at an address belongs. Empty: it has none yet.
     pub async fn cluster_id_at(&self, address: &str) -> Result<String, HandshakeError> {
         let (shared, address) = (Arc::clone(&self.shared), address.to_owned());
-        let task =
-            self.shared.runtime.spawn(async move { shared.dial(&address, None, (Purpose::Join, ""), &HandshakeLock::default()).await });
+        let task = self
+            .shared
+            .runtime
+            .spawn(async move { shared.dial(&address, None, (Purpose::Join, ""), &HandshakeLock::default()).await });
         Ok(task.await.map_err(io::Error::other)??.1.cluster)
     }
 }
@@ -376,9 +382,15 @@ impl Shared {
     pub(super) fn local_state(&self) -> pb::State {
         let state = self.handler.get().map(|handler| handler.local_state()).unwrap_or_default();
         let connected: Vec<NodeId> = self.clients.lock().keys().copied().collect();
-        let address_entry = |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
+        let address_entry =
+            |node: NodeId| Some((node.0.into(), self.address_book.borrow().last_good(node)?.to_owned()));
         let last_good = connected.into_iter().filter_map(address_entry).collect();
-        self.processes.fill_state(pb::State { life: self.incarnations.local, reached: last_good, unix_ms: self.unix_ms(), ..state })
+        self.processes.fill_state(pb::State {
+            life: self.incarnations.local,
+            reached: last_good,
+            unix_ms: self.unix_ms(),
+            ..state
+        })
     }
 
     /// Proposes a command of the node group for another node.
@@ -432,8 +444,9 @@ impl Shared {
         self.dial(address, target, purpose, &HandshakeLock::default()).await.map(|(conn, _)| conn)
     }
 
-    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share the lock `handshake_lock`, so that only one at a time
-    /// completes the handshake. This is needed because the other side closes older connections from this node when it accepts a new one.
+    /// Opens a connection, and returns it with the description of the other side. Parallel attempts share the lock
+    /// `handshake_lock`, so that only one at a time completes the handshake. This is needed because the other side
+    /// closes older connections from this node when it accepts a new one.
     pub(super) async fn dial(
         &self,
         address: &str,
@@ -463,8 +476,12 @@ impl Shared {
             }
             Ok((conn, hello))
         };
-        let timeout_error =
-            |_| HandshakeError::Io(io::Error::new(io::ErrorKind::TimedOut, "no answer within 3 s: look at the address and at firewalls"));
+        let timeout_error = |_| {
+            HandshakeError::Io(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "no answer within 3 s: look at the address and at firewalls",
+            ))
+        };
         tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, opening).await.map_err(timeout_error)?
     }
 }
@@ -487,7 +504,8 @@ pub(super) fn lease_ms(settings: &LinkSettings) -> u64 {
     u64::try_from(settings.lease.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Sets timeouts that end the connection when the other machine acknowledges nothing for a while, for example because it has lost power.
+/// Sets timeouts that end the connection when the other machine acknowledges nothing for a while, for example because
+/// it has lost power.
 pub(super) fn set_socket_timeouts(socket: &TcpStream, purpose: Purpose) -> io::Result<()> {
     use rustix::net::sockopt;
     socket.set_nodelay(true)?;

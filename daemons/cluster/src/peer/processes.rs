@@ -28,7 +28,8 @@ pub struct ProcessDirectory {
 #[derive(Debug, Default)]
 struct LocalProcesses {
     table: Option<Table>,
-    /// State that was last written to the file for the other local daemons, see [`crate::serving_node`]. `None`: none yet.
+    /// State that was last written to the file for the other local daemons, see [`crate::serving_node`]. `None`: none
+    /// yet.
     lease_info: Option<LeaseInfo>,
     /// Gateways on other nodes to which this node delivers.
     gateways: HashMap<u32, Incarnation>,
@@ -61,10 +62,12 @@ impl ProcessDirectory {
     /// Sets the table of processes of this node.
     pub fn set_table(&self, table: Table) {
         let mut local = self.local.lock();
-        let contains = |table: &Table, incarnation: Incarnation| table.instances.iter().any(|row| row.incarnation == incarnation);
+        let contains =
+            |table: &Table, incarnation: Incarnation| table.instances.iter().any(|row| row.incarnation == incarnation);
         let LocalProcesses { table: previous, reports, .. } = &mut *local;
         reports.retain(|incarnation, _| {
-            contains(&table, *incarnation) || !previous.as_ref().is_some_and(|previous| contains(previous, *incarnation))
+            contains(&table, *incarnation)
+                || !previous.as_ref().is_some_and(|previous| contains(previous, *incarnation))
         });
         *previous = Some(table);
         drop(local);
@@ -73,7 +76,10 @@ impl ProcessDirectory {
 
     /// Records the state that was just written to the file for the other local daemons. `local_id`: this node.
     pub fn record_lease(&self, lease: &ServingLease, local_id: NodeId) {
-        let lease_info = Some(LeaseInfo { is_serving: lease.serving_node == local_id.0, session_losses: lease.session_losses.into() });
+        let lease_info = Some(LeaseInfo {
+            is_serving: lease.serving_node == local_id.0,
+            session_losses: lease.session_losses.into(),
+        });
         if std::mem::replace(&mut self.local.lock().lease_info, lease_info) != lease_info {
             self.local_changed.send_replace(());
         }
@@ -92,9 +98,9 @@ impl ProcessDirectory {
 
     /// Adds the processes of this node to its state.
     ///
-    /// A gateway is listed only if it started after the clients of this node were last declared lost. An older gateway is about to end. Until then it
-    /// must get no new messages: its clients will later fetch only messages after their newest one, so they would never get the messages that they
-    /// missed.
+    /// A gateway is listed only if it started after the clients of this node were last declared lost. An older gateway
+    /// is about to end. Until then it must get no new messages: its clients will later fetch only messages after their
+    /// newest one, so they would never get the messages that they missed.
     pub(super) fn fill_state(&self, state: State) -> State {
         let local = self.local.lock();
         let (mut table, gateways) = (local.table.clone(), local.gateways.clone());
@@ -102,13 +108,16 @@ impl ProcessDirectory {
         let (Some(LeaseInfo { is_serving, session_losses }), Some(local_table)) = (local.lease_info, &mut table) else {
             return State { table, gateways, begins: true, ..state };
         };
-        // After a restart of this daemon the gateway has to report `session_losses` again. Until then it is unknown whether its clients were declared lost.
+        // After a restart of this daemon the gateway has to report `session_losses` again. Until then it is unknown
+        // whether its clients were declared lost.
         let gateway = local.gateway();
         let gateway_report = gateway.and_then(|incarnation| local.reports.get(&incarnation));
         let starting = !is_serving && gateway.is_some() && gateway_report.is_none();
-        let is_listed = starting || is_serving || gateway_report.is_some_and(|report| report.losses == Some(session_losses));
+        let is_listed =
+            starting || is_serving || gateway_report.is_some_and(|report| report.losses == Some(session_losses));
         local_table.instances.retain(|row| is_listed || !is_gateway(row));
-        let applied_epochs = gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
+        let applied_epochs =
+            gateway_report.filter(|_| is_listed).map(|report| report.tables.clone()).unwrap_or_default();
         State { table, losses: session_losses, met: applied_epochs, begins: starting, gateways, ..state }
     }
 
@@ -128,7 +137,8 @@ impl ProcessDirectory {
     /// Link socket of a process on this node.
     pub(super) fn socket_of(&self, process: &str) -> Option<PathBuf> {
         let local = self.local.lock();
-        let row = local.table.as_ref()?.instances.iter().find(|row| row.name == process && !row.link_socket.is_empty())?;
+        let row =
+            local.table.as_ref()?.instances.iter().find(|row| row.name == process && !row.link_socket.is_empty())?;
         Some(PathBuf::from(&row.link_socket))
     }
 
@@ -155,8 +165,8 @@ mod tests {
 
     const LOCAL_ID: NodeId = NodeId(2);
 
-    /// Returns what this node reports about its gateway: how often its clients were declared lost, its incarnation if it is listed, and whether the
-    /// report is still provisional.
+    /// Returns what this node reports about its gateway: how often its clients were declared lost, its incarnation if
+    /// it is listed, and whether the report is still provisional.
     fn summary(processes: &ProcessDirectory) -> (u64, Option<u64>, bool) {
         let State { table, losses: session_losses, begins: starting, .. } = processes.fill_state(State::default());
         let gateway_row = table.iter().flat_map(|table| &table.instances).find(|row| is_gateway(row));
@@ -165,7 +175,8 @@ mod tests {
 
     fn set_gateway(processes: &ProcessDirectory, incarnation: u64) {
         let row = |name: &str, incarnation| Instance { name: name.into(), incarnation, pid: 5, ..Instance::default() };
-        processes.set_table(Table { instances: vec![row("api@0", 5), row("gateway@0", incarnation)], ..Table::default() });
+        processes
+            .set_table(Table { instances: vec![row("api@0", 5), row("gateway@0", incarnation)], ..Table::default() });
     }
 
     fn set_lease(processes: &ProcessDirectory, serving_node: u16, session_losses: u32) {
@@ -173,7 +184,12 @@ mod tests {
     }
 
     fn send_report(processes: &ProcessDirectory, incarnation: u64, session_losses: Option<u64>) {
-        processes.record_report(MetRequest { instance: "gateway@0".into(), incarnation, losses: session_losses, ..MetRequest::default() });
+        processes.record_report(MetRequest {
+            instance: "gateway@0".into(),
+            incarnation,
+            losses: session_losses,
+            ..MetRequest::default()
+        });
     }
 
     #[test]
@@ -199,8 +215,8 @@ mod tests {
         set_lease(&processes, 1, 0);
         set_gateway(&processes, 7);
         send_report(&processes, 7, Some(0));
-        // The node was cut off, so its gateway has ended. The next gateway waits for a serving node. Only then does the log show that the clients
-        // were declared lost.
+        // The node was cut off, so its gateway has ended. The next gateway waits for a serving node. Only then does the
+        // log show that the clients were declared lost.
         set_gateway(&processes, 8);
         set_lease(&processes, 1, 1);
         send_report(&processes, 8, Some(1));

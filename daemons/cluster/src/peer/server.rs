@@ -54,7 +54,9 @@ impl ServerConn<'_> {
         loop {
             // The timeout is long enough: a node sends its state at least every 250 ms.
             let frame = match purpose {
-                Purpose::Peer => tokio::time::timeout(PEER_IDLE_TIMEOUT, frame::read(&mut reader, PEER_FRAME_BYTES_MAX)).await??,
+                Purpose::Peer => {
+                    tokio::time::timeout(PEER_IDLE_TIMEOUT, frame::read(&mut reader, PEER_FRAME_BYTES_MAX)).await??
+                }
                 _ => frame::read(&mut reader, PEER_FRAME_BYTES_MAX).await?,
             };
             while self.tasks.try_join_next().is_some() {}
@@ -124,11 +126,15 @@ impl ServerConn<'_> {
         let sender = self.append_streams.entry(stream_id).or_insert_with(|| {
             let (sender, frames) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
             let replies = groups.serve_append(frame.group, Box::pin(ReceiverStream::new(frames)));
-            self.tasks.spawn(forward_replies(replies, self.frame_tx.clone(), Frame { body: Bytes::new(), ..frame.clone() }));
+            self.tasks.spawn(forward_replies(
+                replies,
+                self.frame_tx.clone(),
+                Frame { body: Bytes::new(), ..frame.clone() },
+            ));
             sender
         });
-        // The error is ignored. The queue has room for all unanswered frames, so it only fails after the stream has failed. Then the leader opens a
-        // new stream.
+        // The error is ignored. The queue has room for all unanswered frames, so it only fails after the stream has
+        // failed. Then the leader opens a new stream.
         drop(sender.try_send(frame.body));
     }
 

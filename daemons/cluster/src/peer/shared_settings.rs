@@ -9,8 +9,8 @@ use wk_types::NodeId;
 pub struct ReportedMismatches(BTreeMap<NodeId, Vec<&'static str>>);
 
 impl ReportedMismatches {
-    /// Records the configuration keys in which `node` differs from the serving node, and returns them as a text for the log. `None`: all these keys
-    /// were reported before.
+    /// Records the configuration keys in which `node` differs from the serving node, and returns them as a text for the
+    /// log. `None`: all these keys were reported before.
     pub fn record(&mut self, node: NodeId, keys: Vec<&'static str>) -> Option<String> {
         let previous = self.0.insert(node, keys.clone()).unwrap_or_default();
         keys.iter().any(|key| !previous.contains(key)).then(|| keys.join(", "))
@@ -27,7 +27,10 @@ mod tests {
         assert_eq!(reported.record(node, Vec::new()), None);
         assert_eq!(reported.record(node, vec!["tokenAuthOn"]).as_deref(), Some("tokenAuthOn"));
         assert_eq!(reported.record(node, vec!["tokenAuthOn"]), None);
-        assert_eq!(reported.record(node, vec!["tokenAuthOn", "managerToken"]).as_deref(), Some("tokenAuthOn, managerToken"));
+        assert_eq!(
+            reported.record(node, vec!["tokenAuthOn", "managerToken"]).as_deref(),
+            Some("tokenAuthOn, managerToken")
+        );
         assert_eq!((reported.record(node, vec!["managerToken"]), reported.record(node, Vec::new())), (None, None));
         assert!(reported.record(node, vec!["managerToken"]).is_some());
     }

@@ -1,7 +1,8 @@
-//! Snapshots of raft groups, sent to other nodes. Each snapshot has its own connection, so it never delays a heartbeat. All snapshots share one rate
-//! limit.
+//! Snapshots of raft groups, sent to other nodes. Each snapshot has its own connection, so it never delays a heartbeat.
+//! All snapshots share one rate limit.
 //!
-//! The sender sends frames and ends with an empty one. Then the receiver answers. It may also answer earlier, if it wants no more frames.
+//! The sender sends frames and ends with an empty one. Then the receiver answers. It may also answer earlier, if it
+//! wants no more frames.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,9 @@ use super::frame::{self, Frame, REFUSAL_BITS, SNAPSHOT};
 use super::links::Shared;
 use super::server::response_frame;
 use super::tls::PeerStream;
-use crate::limits::{PEER_FRAME_BYTES_MAX, PEER_IDLE_TIMEOUT, SNAPSHOT_BYTES_PER_S, SNAPSHOT_CONCURRENCY, SNAPSHOT_STALL_TIMEOUT};
+use crate::limits::{
+    PEER_FRAME_BYTES_MAX, PEER_IDLE_TIMEOUT, SNAPSHOT_BYTES_PER_S, SNAPSHOT_CONCURRENCY, SNAPSHOT_STALL_TIMEOUT,
+};
 
 /// Interval at which the sender checks that the receiving node is still alive.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,9 +64,14 @@ fn refuses_snapshots(shared: &Shared, target: NodeId) -> bool {
     status.last_state.is_some_and(|state| !state.refuses_copies.is_empty())
 }
 
-/// Sends a snapshot. If too many others are in progress, it fails soon, and a later attempt sends newer rows. Waiting longer would prevent old log
-/// entries from being purged.
-pub(super) async fn send(shared: &Arc<Shared>, target: NodeId, group: GroupId, mut frames: Frames) -> Result<Bytes, NetworkError> {
+/// Sends a snapshot. If too many others are in progress, it fails soon, and a later attempt sends newer rows. Waiting
+/// longer would prevent old log entries from being purged.
+pub(super) async fn send(
+    shared: &Arc<Shared>,
+    target: NodeId,
+    group: GroupId,
+    mut frames: Frames,
+) -> Result<Bytes, NetworkError> {
     if refuses_snapshots(shared, target) {
         return Err(NetworkError::Unreachable);
     }
@@ -102,7 +110,8 @@ pub(super) async fn send(shared: &Arc<Shared>, target: NodeId, group: GroupId, m
     Ok(response.body)
 }
 
-/// Returns when a node has been silent for too long. An open connection is no proof of life, because it stays open while a process hangs.
+/// Returns when a node has been silent for too long. An open connection is no proof of life, because it stays open
+/// while a process hangs.
 async fn wait_for_silence(shared: &Shared, node: NodeId) {
     loop {
         sleep(LIVENESS_POLL_INTERVAL).await;
@@ -123,7 +132,10 @@ pub(super) async fn receive(shared: &Arc<Shared>, conn: Box<dyn PeerStream>) -> 
             let frames = stream::unfold((reader, Some(first)), |(mut reader, first)| async move {
                 let frame = match first {
                     Some(first) => first,
-                    None => timeout(SNAPSHOT_STALL_TIMEOUT, frame::read(&mut reader, PEER_FRAME_BYTES_MAX)).await.ok()?.ok()?,
+                    None => timeout(SNAPSHOT_STALL_TIMEOUT, frame::read(&mut reader, PEER_FRAME_BYTES_MAX))
+                        .await
+                        .ok()?
+                        .ok()?,
                 };
                 (!frame.body.is_empty()).then_some((frame.body, (reader, None)))
             });

@@ -1,7 +1,8 @@
 //! Encrypts the connections between nodes.
 //!
-//! Certificates are self-signed and not checked: each process creates its own. `cluster.token` authenticates the nodes. The proof of the token
-//! includes key material of the TLS session (`handshake.rs`), so a man in the middle cannot relay the proof.
+//! Certificates are self-signed and not checked: each process creates its own. `cluster.token` authenticates the nodes.
+//! The proof of the token includes key material of the TLS session (`handshake.rs`), so a man in the middle cannot
+//! relay the proof.
 
 use std::io;
 use std::sync::Arc;
@@ -58,7 +59,9 @@ impl TlsContext {
         let server = server.map_err(io::Error::other)?.with_no_client_auth();
         let server = server.with_single_cert(vec![certified.cert.der().clone()], key).map_err(io::Error::other)?;
         let verifier = Arc::new(AcceptAnyCert(provider.signature_verification_algorithms));
-        let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13]).map_err(io::Error::other)?;
+        let client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])
+            .map_err(io::Error::other)?;
         let client = client.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
         Ok(Self { acceptor: TlsAcceptor::from(Arc::new(server)), connector: TlsConnector::from(Arc::new(client)) })
     }
@@ -66,7 +69,8 @@ impl TlsContext {
     /// Encrypts an accepted connection.
     pub(crate) async fn accept(&self, socket: TcpStream) -> io::Result<(Box<dyn PeerStream>, ChannelBinding)> {
         let stream = self.acceptor.accept(socket).await?;
-        let channel_binding = stream.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None).map_err(io::Error::other)?;
+        let channel_binding =
+            stream.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None).map_err(io::Error::other)?;
         Ok((Box::new(TlsStream::from(stream)), channel_binding))
     }
 
@@ -74,7 +78,8 @@ impl TlsContext {
     pub(crate) async fn connect(&self, socket: TcpStream) -> io::Result<(Box<dyn PeerStream>, ChannelBinding)> {
         let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
         let stream = self.connector.connect(name, socket).await?;
-        let channel_binding = stream.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None).map_err(io::Error::other)?;
+        let channel_binding =
+            stream.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None).map_err(io::Error::other)?;
         Ok((Box::new(TlsStream::from(stream)), channel_binding))
     }
 }

@@ -1,7 +1,8 @@
 //! Tracks which other nodes are reachable. Pure functions: the caller passes the time.
 //!
-//! Each node numbers its state messages. Each message also contains the last number that it has received from each other node. So both sides notice a
-//! network fault in one direction: one side receives nothing, and the other side sees that its messages do not arrive.
+//! Each node numbers its state messages. Each message also contains the last number that it has received from each
+//! other node. So both sides notice a network fault in one direction: one side receives nothing, and the other side
+//! sees that its messages do not arrive.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -39,25 +40,33 @@ struct Restart {
 }
 
 impl PeerRecord {
-    /// Start of the node's silence: when we last received a message from it, or when we sent the newest message that it confirmed, whichever is
-    /// earlier.
+    /// Start of the node's silence: when we last received a message from it, or when we sent the newest message that it
+    /// confirmed, whichever is earlier.
     fn silent_since(&self) -> Instant {
         self.acked_at.map_or(self.received_at, |acked_at| acked_at.min(self.received_at))
     }
 
-    /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes yet.
+    /// End of the previous cluster daemon, if the message `next` comes from a new one that does not know its processes
+    /// yet.
     fn restart(&self, next: &pb::State) -> Option<Restart> {
         // UNTIL 0.4: a cluster daemon of an earlier release does not send `life`, and starts its message numbers at 1.
-        let is_restarted = next.life != self.last_state.life || (next.life == 0 && next.number < self.last_state.number);
-        let detect = || is_restarted.then(|| Restart { last_contact: self.silent_since(), absence_ms: self.last_state.back_within_ms });
+        let is_restarted =
+            next.life != self.last_state.life || (next.life == 0 && next.number < self.last_state.number);
+        let detect = || {
+            is_restarted
+                .then(|| Restart { last_contact: self.silent_since(), absence_ms: self.last_state.back_within_ms })
+        };
         if next.begins { self.restart.or_else(detect) } else { None }
     }
 }
 
-/// Completes the first messages of a restarted cluster daemon, which does not know the processes of its node yet. Missing values are taken from the
-/// node's previous message. A gateway is kept in the table only if it was listed before, because no other gateway can have clients yet.
+/// Completes the first messages of a restarted cluster daemon, which does not know the processes of its node yet.
+/// Missing values are taken from the node's previous message. A gateway is kept in the table only if it was listed
+/// before, because no other gateway can have clients yet.
 fn merge_after_restart(previous: &pb::State, message: pb::State) -> pb::State {
-    let was_listed = |incarnation| previous.table.iter().flat_map(|table| &table.instances).any(|row| row.incarnation == incarnation);
+    let was_listed = |incarnation| {
+        previous.table.iter().flat_map(|table| &table.instances).any(|row| row.incarnation == incarnation)
+    };
     let mut table = message.table.or_else(|| previous.table.clone());
     table.iter_mut().for_each(|table| table.instances.retain(|row| !is_gateway(row) || was_listed(row.incarnation)));
     pb::State { table, losses: previous.losses, met: previous.met.clone(), begins: previous.begins, ..message }
@@ -68,8 +77,8 @@ fn merge_after_restart(previous: &pb::State, message: pb::State) -> pb::State {
 pub struct PeerStatus {
     /// Its last message. `None`: nothing was received since this process started.
     pub last_state: Option<pb::State>,
-    /// Time since the node's last message, or since we sent the newest message that it has confirmed, whichever is longer. `None`: nothing was
-    /// received yet.
+    /// Time since the node's last message, or since we sent the newest message that it has confirmed, whichever is
+    /// longer. `None`: nothing was received yet.
     pub silence: Option<Duration>,
     /// How much the clock of the node is ahead of ours. Unit: ms.
     pub clock_offset_ms: i64,
@@ -77,8 +86,8 @@ pub struct PeerStatus {
     pub connect_error: String,
     /// Whether our connection to the node is open. Its state arrives on the connection that it opens to us.
     pub is_connected: bool,
-    /// Set while the node's cluster daemon has restarted but is not ready yet. Contains the time since the old process ended, and the announced
-    /// length of the absence.
+    /// Set while the node's cluster daemon has restarted but is not ready yet. Contains the time since the old process
+    /// ended, and the announced length of the absence.
     pub restart: Option<(Duration, Duration)>,
 }
 
@@ -102,7 +111,8 @@ pub struct PeerTracker {
 }
 
 impl PeerTracker {
-    /// `incarnation`: random number of this process. It determines the first message number, so that confirmations for an earlier process do not count.
+    /// `incarnation`: random number of this process. It determines the first message number, so that confirmations for
+    /// an earlier process do not count.
     pub fn for_incarnation(incarnation: u64) -> Self {
         Self { seq: incarnation >> 16, ..Self::default() }
     }
@@ -115,12 +125,27 @@ impl PeerTracker {
             self.sent.pop_front();
         }
         let acks = self.peers.iter().map(|(node, peer)| (u32::from(node.0), peer.last_state.number)).collect();
-        let connect_errors = self.connect_errors.iter().map(|(node, reason)| (u32::from(node.0), reason.clone())).collect();
-        pb::State { number: self.seq, heard: acks, unreached: connect_errors, back_within_ms: self.absence_ms, ..local_state }
+        let connect_errors =
+            self.connect_errors.iter().map(|(node, reason)| (u32::from(node.0), reason.clone())).collect();
+        pb::State {
+            number: self.seq,
+            heard: acks,
+            unreached: connect_errors,
+            back_within_ms: self.absence_ms,
+            ..local_state
+        }
     }
 
-    /// Records a message of another node. `local_id`: this node; `unix_ms`: our clock. Returns whether its processes have changed.
-    pub fn record_message(&mut self, now: Instant, local_id: NodeId, unix_ms: i64, node: NodeId, message: pb::State) -> bool {
+    /// Records a message of another node. `local_id`: this node; `unix_ms`: our clock. Returns whether its processes
+    /// have changed.
+    pub fn record_message(
+        &mut self,
+        now: Instant,
+        local_id: NodeId,
+        unix_ms: i64,
+        node: NodeId,
+        message: pb::State,
+    ) -> bool {
         let acked_seq = message.heard.get(&u32::from(local_id.0)).copied().unwrap_or(0);
         let acked_at = self.sent.iter().find(|(seq, _)| *seq == acked_seq).map(|(_, sent_at)| *sent_at);
         let previous = self.peers.get(&node);
@@ -132,9 +157,11 @@ impl PeerTracker {
             _ => message,
         };
         let process_state = |message: &pb::State| (message.losses, message.met.clone());
-        let changed = previous
-            .is_none_or(|peer| peer.last_state.table != message.table || process_state(&peer.last_state) != process_state(&message));
-        self.peers.insert(node, PeerRecord { last_state: message, received_at: now, clock_offset_ms: 0, acked_at, restart });
+        let changed = previous.is_none_or(|peer| {
+            peer.last_state.table != message.table || process_state(&peer.last_state) != process_state(&message)
+        });
+        self.peers
+            .insert(node, PeerRecord { last_state: message, received_at: now, clock_offset_ms: 0, acked_at, restart });
         // Silent nodes are updated too, because our own clock may have jumped since their last message.
         for peer in self.peers.values_mut() {
             let since_ms = i64::try_from(now.duration_since(peer.received_at).as_millis()).unwrap_or(0);
@@ -154,8 +181,9 @@ impl PeerTracker {
     pub fn peer_status(&self, now: Instant, node: NodeId) -> PeerStatus {
         let connect_error = self.connect_errors.get(&node).cloned().unwrap_or_default();
         let Some(peer) = self.peers.get(&node) else { return PeerStatus { connect_error, ..PeerStatus::default() } };
-        let restart_times =
-            peer.restart.map(|restart| (now.duration_since(restart.last_contact), Duration::from_millis(restart.absence_ms)));
+        let restart_times = peer
+            .restart
+            .map(|restart| (now.duration_since(restart.last_contact), Duration::from_millis(restart.absence_ms)));
         let silence = Some(now.duration_since(peer.silent_since()));
         PeerStatus {
             last_state: Some(peer.last_state.clone()),
@@ -172,8 +200,8 @@ impl PeerTracker {
         self.absence_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     }
 
-    /// Whether all other nodes have confirmed a message that was sent after `since`. Nodes that have sent nothing for longer than `silence_max` are
-    /// ignored.
+    /// Whether all other nodes have confirmed a message that was sent after `since`. Nodes that have sent nothing for
+    /// longer than `silence_max` are ignored.
     pub fn is_acked_since(&self, now: Instant, since: Instant, silence_max: Duration) -> bool {
         let mut alive = self.peers.values().filter(|peer| now.duration_since(peer.received_at) <= silence_max);
         alive.all(|peer| peer.acked_at.is_some_and(|acked_at| acked_at > since))
@@ -224,7 +252,11 @@ mod tests {
             right.next_message(now, pb::State::default());
         }
         assert_eq!(left.peer_status(now, two).silence, Some(5 * SECOND));
-        assert_eq!(right.peer_status(now, one).silence, Some(5 * SECOND), "`right` notices that its messages do not arrive");
+        assert_eq!(
+            right.peer_status(now, one).silence,
+            Some(5 * SECOND),
+            "`right` notices that its messages do not arrive"
+        );
     }
 
     #[test]
@@ -272,18 +304,27 @@ mod tests {
     #[test]
     fn restart_time_counts_from_last_message_until_ready() {
         let (node, started) = (NodeId(3), Instant::now());
-        // In the first run, restarts are detected only by message numbers, as with an earlier release. In the second run, each process has its own
-        // `process`.
+        // In the first run, restarts are detected only by message numbers, as with an earlier release. In the second
+        // run, each process has its own `process`.
         for incarnations in [[0, 0, 0], [7, 5, 9]] {
             let mut tracker = PeerTracker::default();
             let mut receive = |at_s: u32, process: usize, seq, starting, back_within_ms| {
                 let now = started + at_s * SECOND;
-                let message =
-                    pb::State { life: incarnations[process], number: seq, begins: starting, back_within_ms, ..pb::State::default() };
+                let message = pb::State {
+                    life: incarnations[process],
+                    number: seq,
+                    begins: starting,
+                    back_within_ms,
+                    ..pb::State::default()
+                };
                 tracker.record_message(now, NodeId(1), 0, node, message);
                 tracker.peer_status(now, node).restart
             };
-            assert_eq!([receive(0, 0, 1, true, 0), receive(1, 0, 9, false, 9_000)], [None, None], "it was not known before");
+            assert_eq!(
+                [receive(0, 0, 1, true, 0), receive(1, 0, 9, false, 9_000)],
+                [None, None],
+                "it was not known before"
+            );
             assert_eq!(receive(3, 1, 1, true, 0), Some((2 * SECOND, 9 * SECOND)));
             assert_eq!(
                 receive(5, 2, 1, true, 0),
@@ -319,10 +360,14 @@ mod tests {
 
     #[test]
     fn local_clock_jump_updates_offset_of_silent_node() {
-        let (mut tracker, started, [local_id, silent_node, other_node]) = (PeerTracker::default(), Instant::now(), [1, 2, 3].map(NodeId));
+        let (mut tracker, started, [local_id, silent_node, other_node]) =
+            (PeerTracker::default(), Instant::now(), [1, 2, 3].map(NodeId));
         let state_at = |unix_ms| pb::State { unix_ms, ..pb::State::default() };
         tracker.record_message(started, local_id, 10_000, silent_node, state_at(10_000));
         tracker.record_message(started + SECOND, local_id, 91_000, other_node, state_at(11_000));
-        assert_eq!([silent_node, other_node].map(|node| tracker.peer_status(started + SECOND, node).clock_offset_ms), [-80_000; 2]);
+        assert_eq!(
+            [silent_node, other_node].map(|node| tracker.peer_status(started + SECOND, node).clock_offset_ms),
+            [-80_000; 2]
+        );
     }
 }

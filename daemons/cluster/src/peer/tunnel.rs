@@ -1,7 +1,9 @@
-//! Tunnels to processes on other nodes. For each remote process, this node opens a local socket and forwards all its bytes to that process.
+//! Tunnels to processes on other nodes. For each remote process, this node opens a local socket and forwards all its
+//! bytes to that process.
 //!
-//! So the daemons connect to each other in the same way on all nodes, and need neither token nor keys. Each local connection has its own connection
-//! between the nodes. Tunnels run on their own thread, so that they do not delay heartbeats.
+//! So the daemons connect to each other in the same way on all nodes, and need neither token nor keys. Each local
+//! connection has its own connection between the nodes. Tunnels run on their own thread, so that they do not delay
+//! heartbeats.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
@@ -55,7 +57,9 @@ impl Tunnels {
     pub(super) fn open() -> io::Result<Self> {
         let (runtime, stop) = (Builder::new_current_thread().enable_all().build()?, CancellationToken::new());
         let (handle, stopped) = (runtime.handle().clone(), stop.clone());
-        let thread = std::thread::Builder::new().name("wk-tunnels".into()).spawn(move || runtime.block_on(stopped.cancelled()))?;
+        let thread = std::thread::Builder::new()
+            .name("wk-tunnels".into())
+            .spawn(move || runtime.block_on(stopped.cancelled()))?;
         let permits = Arc::new(Semaphore::new(TUNNELS_MAX));
         Ok(Self { runtime: handle, stop, thread: Mutex::new(Some(thread)), sockets: Mutex::default(), permits })
     }
@@ -141,7 +145,9 @@ pub(super) fn move_to_current_runtime(socket: &mut TcpStream) -> io::Result<()> 
 
 /// Forwards a connection of another node to a process on this node.
 pub(super) fn forward_inbound(shared: &Arc<Shared>, process: &str, mut conn: Box<dyn PeerStream>) {
-    let (Some(socket), Ok(permit)) = (shared.processes.socket_of(process), Arc::clone(&shared.tunnels.permits).try_acquire_owned()) else {
+    let (Some(socket), Ok(permit)) =
+        (shared.processes.socket_of(process), Arc::clone(&shared.tunnels.permits).try_acquire_owned())
+    else {
         return tracing::debug!(process, "a tunnel leads nowhere now");
     };
     let process = process.to_owned();

@@ -21,7 +21,11 @@ impl Limits {
     /// Fills limits that are not set with those of `fallback`.
     #[must_use]
     pub fn or(self, fallback: Self) -> Self {
-        Self { age_s: self.age_s.or(fallback.age_s), count: self.count.or(fallback.count), bytes: self.bytes.or(fallback.bytes) }
+        Self {
+            age_s: self.age_s.or(fallback.age_s),
+            count: self.count.or(fallback.count),
+            bytes: self.bytes.or(fallback.bytes),
+        }
     }
 
     /// Whether these limits remove nothing.
@@ -51,8 +55,8 @@ pub struct RetentionSettings {
     pub by_type: BTreeMap<u8, Limits>,
     /// Limit for the size of all messages in files. 0: no limit. Unit: bytes.
     pub total_bytes_max: u64,
-    /// Limits never remove messages younger than this, because senders may still resend them. One hour, except in tests. The channels are checked six
-    /// times in this period, or 60 times while `total_bytes` is exceeded.
+    /// Limits never remove messages younger than this, because senders may still resend them. One hour, except in
+    /// tests. The channels are checked six times in this period, or 60 times while `total_bytes` is exceeded.
     pub min_age: Duration,
     /// A temporary channel that was not used for this time is removed with all its rows.
     pub temp_channel_ttl: Duration,
@@ -96,8 +100,9 @@ impl RetentionSettings {
         overrides.unwrap_or_default().or(type_limits).or(self.global)
     }
 
-    /// Whether a channel keeps everything because its own settings, or those of its type, say so. Then the general limits do not apply, and the
-    /// channel does not count for `total_bytes`. `overrides`: limits that were set for this channel alone.
+    /// Whether a channel keeps everything because its own settings, or those of its type, say so. Then the general
+    /// limits do not apply, and the channel does not count for `total_bytes`. `overrides`: limits that were set for
+    /// this channel alone.
     pub fn is_exempt(&self, channel_type: u8, overrides: Option<Limits>) -> bool {
         let explicit = overrides.unwrap_or_default().or(self.by_type.get(&channel_type).copied().unwrap_or_default());
         explicit != Limits::default() && self.limits_for(channel_type, overrides).is_unlimited()
@@ -108,7 +113,13 @@ impl RetentionSettings {
         if !self.global.is_unlimited() {
             return None;
         }
-        Some(self.by_type.iter().filter(|(_, limits)| !limits.is_unlimited()).map(|(channel_type, _)| *channel_type).collect())
+        Some(
+            self.by_type
+                .iter()
+                .filter(|(_, limits)| !limits.is_unlimited())
+                .map(|(channel_type, _)| *channel_type)
+                .collect(),
+        )
     }
 }
 
@@ -126,7 +137,10 @@ mod tests {
         assert_eq!(settings.limits_for(2, None), Limits { age_s: Some(7_776_000), count: Some(1000), bytes: None });
         assert!(settings.limits_for(9, None).is_unlimited(), "0 disables a limit");
         let overrides = Limits { count: Some(0), bytes: Some(5), age_s: None };
-        assert_eq!(settings.limits_for(2, Some(overrides)), Limits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) });
+        assert_eq!(
+            settings.limits_for(2, Some(overrides)),
+            Limits { age_s: Some(7_776_000), count: Some(0), bytes: Some(5) }
+        );
         assert_eq!(settings.limited_types(), None);
         config.max_age = None;
         assert_eq!(RetentionSettings::from_config(&config).limited_types(), Some(vec![2]));
@@ -140,8 +154,14 @@ mod tests {
         config.types.live.max_age = Some(Exact(Duration::ZERO));
         let settings = RetentionSettings::from_config(&config);
         assert!(settings.is_exempt(2, zeros) && settings.is_exempt(9, None));
-        assert!(!settings.is_exempt(2, None) && !settings.is_exempt(9, Some(Limits { count: Some(5), ..Limits::default() })));
-        assert!(!settings.is_exempt(2, Some(Limits { count: Some(0), ..Limits::default() })), "the age still limits it");
+        assert!(
+            !settings.is_exempt(2, None)
+                && !settings.is_exempt(9, Some(Limits { count: Some(5), ..Limits::default() }))
+        );
+        assert!(
+            !settings.is_exempt(2, Some(Limits { count: Some(0), ..Limits::default() })),
+            "the age still limits it"
+        );
         assert!(!RetentionSettings::default().is_exempt(2, None), "no explicit setting");
     }
 }

@@ -20,7 +20,8 @@ use crate::error::Refusal;
 use crate::limits::INDEX_ROW_BYTES;
 use crate::shard::keys;
 
-/// Messages that arrive together may be stored out of id order. This is the maximum difference between the times in their ids. Unit: s.
+/// Messages that arrive together may be stored out of id order. This is the maximum difference between the times in
+/// their ids. Unit: s.
 const ID_TIME_SKEW_MAX_S: i64 = 60;
 
 /// The oldest messages of a channel, which are to be removed.
@@ -48,7 +49,8 @@ impl PlannedTrim {
         })
     }
 
-    /// Finds the messages of a log below `first_seq`. `None`: there are none. For `open_streams`, see [`streams::cleanups_for_trim`].
+    /// Finds the messages of a log below `first_seq`. `None`: there are none. For `open_streams`, see
+    /// [`streams::cleanups_for_trim`].
     pub(crate) fn below_seq(
         message_log: &MessageLog<'_>,
         channel: pb::ChannelRef,
@@ -60,8 +62,9 @@ impl PlannedTrim {
         if first_seq <= message_log.row.first_seq {
             return Ok(None);
         }
-        let first_retained =
-            message_log.nearest(first_seq, Direction::Forward)?.map(|(_, row)| decode_row(&row).map(|(timestamp_s, _)| timestamp_s));
+        let first_retained = message_log
+            .nearest(first_seq, Direction::Forward)?
+            .map(|(_, row)| decode_row(&row).map(|(timestamp_s, _)| timestamp_s));
         let timestamp_s = first_retained.transpose().map_err(|_| StoreError::Malformed { what: "message row" })?;
         let first_timestamp_s = timestamp_s.and_then(|timestamp_s| u32::try_from(timestamp_s).ok()).unwrap_or(0);
         let stream_cleanups = streams::cleanups_for_trim(
@@ -79,7 +82,8 @@ impl PlannedTrim {
 #[derive(Debug, Clone)]
 pub struct Planner {
     pub settings: RetentionSettings,
-    /// Additional age limit for all channels. Set only while the limit for the total size of messages is exceeded. Unit: s.
+    /// Additional age limit for all channels. Set only while the limit for the total size of messages is exceeded.
+    /// Unit: s.
     pub forced_age_s: Option<u64>,
     /// Current time. Unit: s since 1970.
     pub now_s: i64,
@@ -106,7 +110,8 @@ impl Planner {
             db.scan(Cf::Chan, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, &mut visit)?;
         }
         // Also check channels that have their own limits although their type has no limit.
-        for (kind, id) in overrides.keys().filter(|(kind, _)| types.as_ref().is_some_and(|types| !types.contains(kind))) {
+        for (kind, id) in overrides.keys().filter(|(kind, _)| types.as_ref().is_some_and(|types| !types.contains(kind)))
+        {
             for id in [id.clone(), format!("{id}{CMD_SUFFIX}")] {
                 let key = store_keys::chan(bucket, *kind, id.as_bytes());
                 if let Some(value) = db.get(Cf::Chan, &key)? {
@@ -117,7 +122,13 @@ impl Planner {
         outcome.map(|()| trims)
     }
 
-    fn plan_channel(&self, db: &DataDb, key: &[u8], value: &[u8], overrides: &LimitOverrides) -> Result<Option<PlannedTrim>, StoreError> {
+    fn plan_channel(
+        &self,
+        db: &DataDb,
+        key: &[u8],
+        value: &[u8],
+        overrides: &LimitOverrides,
+    ) -> Result<Option<PlannedTrim>, StoreError> {
         let (bucket, row, channel) = decode_channel(key, value)?;
         let kind = u8::try_from(channel.r#type).unwrap_or(0);
         let overrides = overrides.get(&(kind, base_id(&channel.id).to_owned())).copied();
@@ -161,13 +172,17 @@ impl Planner {
 
 /// Sequence number below which all messages were stored before `timestamp_s`.
 ///
-/// If the clock was set back, stored times are not sorted, and a binary search may skip younger messages. Ids always grow, and are never older than
-/// their messages. So if the id at the found position is too new, all messages are checked one by one.
+/// If the clock was set back, stored times are not sorted, and a binary search may skip younger messages. Ids always
+/// grow, and are never older than their messages. So if the id at the found position is too new, all messages are
+/// checked one by one.
 pub(super) fn first_seq_not_before(message_log: &MessageLog<'_>, timestamp_s: i64) -> Result<u64, StoreError> {
     let mut end = message_log.first_seq_since(timestamp_s)?;
-    let last = message_log.nearest(end.saturating_sub(1), Direction::Backward)?.filter(|(seq, _)| *seq >= message_log.row.first_seq);
+    let last = message_log
+        .nearest(end.saturating_sub(1), Direction::Backward)?
+        .filter(|(seq, _)| *seq >= message_log.row.first_seq);
     let is_old = |row: &[u8]| {
-        decode_message(row).map(|(_, message)| time_ms(message.message_id).div_euclid(1000) < timestamp_s + ID_TIME_SKEW_MAX_S)
+        decode_message(row)
+            .map(|(_, message)| time_ms(message.message_id).div_euclid(1000) < timestamp_s + ID_TIME_SKEW_MAX_S)
     };
     if last.map_or(Ok(true), |(_, row)| is_old(&row))? {
         return Ok(end);
@@ -184,7 +199,8 @@ pub(super) fn first_seq_not_before(message_log: &MessageLog<'_>, timestamp_s: i6
     outcome.map(|()| end)
 }
 
-/// Smallest sequence number, at least `first_seq`, such that this message and all later ones take at most `bytes` on disk.
+/// Smallest sequence number, at least `first_seq`, such that this message and all later ones take at most `bytes` on
+/// disk.
 fn first_seq_within_bytes(message_log: &MessageLog<'_>, first_seq: u64, bytes: u64) -> u64 {
     let end = message_log.row.last_seq + 1;
     if message_log.estimate_bytes(first_seq, end) <= bytes {
@@ -208,7 +224,9 @@ pub(super) fn load_overrides(db: &DataDb, bucket: Bucket) -> Result<LimitOverrid
     db.scan(Cf::Meta, &prefix, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         let row_key = keys::decode_row_key(key.get(prefix.len()..).unwrap_or_default());
         match (row_key, pb::RetentionRow::decode(value)) {
-            (Some((id, kind)), Ok(row)) => drop(overrides.insert((u8::try_from(kind).unwrap_or(0), id.to_owned()), row.into())),
+            (Some((id, kind)), Ok(row)) => {
+                overrides.insert((u8::try_from(kind).unwrap_or(0), id.to_owned()), row.into());
+            }
             _ => outcome = Err(StoreError::Malformed { what: "row with the limits of a channel" }),
         }
         outcome.is_ok()
@@ -241,7 +259,8 @@ pub fn exempt_bytes(db: &DataDb, settings: &RetentionSettings) -> Result<u64, St
 
 /// Approximate size in files of the messages of a log below `end`, with their index rows. Unit: bytes.
 fn bytes_below(message_log: &MessageLog<'_>, end: u64) -> Result<u64, StoreError> {
-    Ok(message_log.estimate_bytes(message_log.row.first_seq, end) + INDEX_ROW_BYTES * message_log.count(message_log.row.first_seq, end)?)
+    Ok(message_log.estimate_bytes(message_log.row.first_seq, end)
+        + INDEX_ROW_BYTES * message_log.count(message_log.row.first_seq, end)?)
 }
 
 /// A channel whose oldest messages were removed earlier.
@@ -263,7 +282,12 @@ pub fn trimmed_channels(db: &DataDb, bucket: Bucket) -> Result<Vec<TrimmedChanne
         match decode_channel(key, value) {
             Ok((bucket, row, _)) if row.first_seq > 1 => {
                 let bytes = MessageLog { db, bucket, row }.estimate_bytes(0, row.first_seq);
-                trimmed.push(TrimmedChannel { bucket, channel: ChannelNumber(row.channel_number), first_seq: row.first_seq, bytes });
+                trimmed.push(TrimmedChannel {
+                    bucket,
+                    channel: ChannelNumber(row.channel_number),
+                    first_seq: row.first_seq,
+                    bytes,
+                });
             }
             Ok(_) => {}
             Err(error) => outcome = Err(error),

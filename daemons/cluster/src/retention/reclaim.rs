@@ -1,5 +1,5 @@
-//! Frees the disk space of removed messages. Neighbouring buckets form a range. A range is compacted when enough of its data was removed. Ranges
-//! are compacted one at a time, the smallest first.
+//! Frees the disk space of removed messages. Neighbouring buckets form a range. A range is compacted when enough of its
+//! data was removed. Ranges are compacted one at a time, the smallest first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -50,7 +50,8 @@ impl BucketRange {
 }
 
 impl Reclaimer {
-    /// Creates a tracker without removed data. `gauge` shows the space to free, `rewritten_bytes` counts rewritten bytes.
+    /// Creates a tracker without removed data. `gauge` shows the space to free, `rewritten_bytes` counts rewritten
+    /// bytes.
     pub fn new(gauge: IntGauge, rewritten_bytes: IntCounter) -> Self {
         Self(Arc::new(Shared { garbage_bytes: Mutex::default(), wake: Notify::new(), gauge, rewritten_bytes }))
     }
@@ -96,16 +97,21 @@ impl Reclaimer {
             return None;
         }
         let db = db.clone();
-        let sizes = spawn_blocking(move || Bucket::all().map(|bucket| (bucket, stored_bytes(&db, bucket, bucket))).collect::<Vec<_>>())
-            .await
-            .ok()?;
-        bucket_ranges(&sizes, &garbage_bytes).into_iter().filter(BucketRange::should_compact).min_by_key(|range| range.bytes)
+        let sizes = spawn_blocking(move || {
+            Bucket::all().map(|bucket| (bucket, stored_bytes(&db, bucket, bucket))).collect::<Vec<_>>()
+        })
+        .await
+        .ok()?;
+        bucket_ranges(&sizes, &garbage_bytes)
+            .into_iter()
+            .filter(BucketRange::should_compact)
+            .min_by_key(|range| range.bytes)
     }
 
     async fn compact(&self, db: &DataDb, range: BucketRange, stop: &CancellationToken) {
         let (started, garbage_bytes) = (Instant::now(), self.0.garbage_bytes.lock().clone());
-        // Flush first, because removals that are only in memory free no space. Index rows are dropped only after their message is gone from the
-        // files.
+        // Flush first, because removals that are only in memory free no space. Index rows are dropped only after their
+        // message is gone from the files.
         if let Err(err) = blocking_flush(db).await {
             tracing::warn!(%err, "disk space of removed messages will be freed later");
             return;
@@ -125,8 +131,11 @@ impl Reclaimer {
         }
         // Messages that were removed during the rewrite may still use space.
         self.0.garbage_bytes.lock().retain(|bucket, remaining| {
-            let freed_bytes =
-                if (range.first_bucket..=range.last_bucket).contains(bucket) { garbage_bytes.get(bucket).copied() } else { None };
+            let freed_bytes = if (range.first_bucket..=range.last_bucket).contains(bucket) {
+                garbage_bytes.get(bucket).copied()
+            } else {
+                None
+            };
             *remaining = remaining.saturating_sub(freed_bytes.unwrap_or(0));
             *remaining > 0
         });
@@ -147,7 +156,8 @@ async fn throttle(bytes: u64, elapsed: Duration, stop: &CancellationToken) -> bo
     tokio::time::timeout(budget.saturating_sub(elapsed), stop.cancelled()).await.is_ok() || stop.is_cancelled()
 }
 
-/// Range of keys for some buckets. Each key is represented by its first 16 bytes as a big-endian number, whose highest 16 bits are the bucket.
+/// Range of keys for some buckets. Each key is represented by its first 16 bytes as a big-endian number, whose highest
+/// 16 bits are the bucket.
 fn key_bounds(first_bucket: Bucket, last_bucket: Bucket) -> (u128, u128) {
     let first_key = |bucket: u16| u128::from(bucket) << 112;
     (first_key(first_bucket.index()), first_key(last_bucket.index() + 1))
@@ -158,8 +168,8 @@ fn stored_bytes(db: &DataDb, first_bucket: Bucket, last_bucket: Bucket) -> u64 {
     MESSAGE_CFS.iter().map(|cf| db.range_bytes(*cf, &from.to_be_bytes(), &to.to_be_bytes())).sum()
 }
 
-/// Splits a range of keys into parts that are small enough for a shutdown to wait for. Empty parts are left out. Each step halves the range, so the
-/// recursion ends after 128 steps.
+/// Splits a range of keys into parts that are small enough for a shutdown to wait for. Empty parts are left out. Each
+/// step halves the range, so the recursion ends after 128 steps.
 fn split_key_range(db: &DataDb, cf: Cf, from: u128, to: u128) -> Vec<(u64, u128, u128)> {
     let bytes = db.range_bytes(cf, &from.to_be_bytes(), &to.to_be_bytes());
     let middle = from + (to - from) / 2;
@@ -174,7 +184,8 @@ fn split_key_range(db: &DataDb, cf: Cf, from: u128, to: u128) -> Vec<(u64, u128,
     chunks
 }
 
-/// Joins neighbouring buckets until a range is worth a rewrite: thousands of small ranges would leave thousands of small files.
+/// Joins neighbouring buckets until a range is worth a rewrite: thousands of small ranges would leave thousands of
+/// small files.
 fn bucket_ranges(sizes: &[(Bucket, u64)], garbage_bytes: &BTreeMap<Bucket, u64>) -> Vec<BucketRange> {
     let mut ranges: Vec<BucketRange> = Vec::new();
     for (bucket, bytes) in sizes {
@@ -188,7 +199,9 @@ fn bucket_ranges(sizes: &[(Bucket, u64)], garbage_bytes: &BTreeMap<Bucket, u64>)
                     ..*range
                 }
             }
-            None => ranges.push(BucketRange { first_bucket: *bucket, last_bucket: *bucket, bytes: *bytes, garbage_bytes }),
+            None => {
+                ranges.push(BucketRange { first_bucket: *bucket, last_bucket: *bucket, bytes: *bytes, garbage_bytes })
+            }
         }
     }
     ranges
@@ -203,12 +216,20 @@ mod tests {
     #[test]
     fn small_buckets_are_merged_and_compacted_only_if_worthwhile() {
         let bucket = |index| Bucket::from_index(index).unwrap();
-        let sizes: Vec<_> = [30, 30, 30, 500, 10, 10].into_iter().zip(0..).map(|(mib, index)| (bucket(index), mib * MIB)).collect();
+        let sizes: Vec<_> =
+            [30, 30, 30, 500, 10, 10].into_iter().zip(0..).map(|(mib, index)| (bucket(index), mib * MIB)).collect();
         let garbage_bytes = [(0, 10), (2, 20), (3, 60), (5, 6)].map(|(index, mib)| (bucket(index), mib * MIB)).into();
         let ranges = bucket_ranges(&sizes, &garbage_bytes);
         let summary: Vec<_> = ranges
             .iter()
-            .map(|range| (range.first_bucket.index(), range.last_bucket.index(), range.garbage_bytes / MIB, range.should_compact()))
+            .map(|range| {
+                (
+                    range.first_bucket.index(),
+                    range.last_bucket.index(),
+                    range.garbage_bytes / MIB,
+                    range.should_compact(),
+                )
+            })
             .collect();
         assert_eq!(summary, [(0, 2, 30, true), (3, 3, 60, false), (4, 5, 6, true)]);
     }

@@ -1,4 +1,5 @@
-//! Removes messages through the raft log of their channel, so that every replica loses the same ones. This also works while the disk is full.
+//! Removes messages through the raft log of their channel, so that every replica loses the same ones. This also works
+//! while the disk is full.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use super::{RetentionSettings, streams};
 use crate::append::ChannelGroup;
 use crate::browse::{self, MessageLog};
 use crate::channel::command::{
-    Delete, DeletedRecords, RemoveChannel, decode_removed, encode_delete, encode_recorded_delete, encode_remove_channel, encode_trims,
+    Delete, DeletedRecords, RemoveChannel, decode_removed, encode_delete, encode_recorded_delete,
+    encode_remove_channel, encode_trims,
 };
 use crate::channel::read::{channel_type, read_channel};
 use crate::error::Refusal;
@@ -58,11 +60,17 @@ impl Remover {
         Self { shards: shards.clone(), readers: readers.clone(), removed_counter: metrics.removed.clone(), settings }
     }
 
-    /// Removes the oldest messages of channels in one group. Their events are removed first, so that no event outlives its message.
+    /// Removes the oldest messages of channels in one group. Their events are removed first, so that no event outlives
+    /// its message.
     ///
     /// # Errors
     /// [`Refusal`]. Some of the messages may be removed.
-    pub(super) async fn trim(&self, group: &Arc<ChannelGroup>, planned: &[PlannedTrim], reason: RemovalReason) -> Result<u64, Refusal> {
+    pub(super) async fn trim(
+        &self,
+        group: &Arc<ChannelGroup>,
+        planned: &[PlannedTrim],
+        reason: RemovalReason,
+    ) -> Result<u64, Refusal> {
         let mut removed = 0;
         for chunk in planned.chunks(TRIMS_MAX) {
             self.remove_stream_events(chunk.iter().flat_map(|planned| &planned.stream_cleanups)).await?;
@@ -84,20 +92,33 @@ impl Remover {
     ) -> Result<u64, Refusal> {
         let expire = pb::Expire { channel: Some(unused_channel.channel.clone()), since_ms: since_s * 1000 };
         let change = pb::command::Change::Expire(expire);
-        self.propose_metadata(vec![pb::Command { routing_id: unused_channel.channel.id.clone(), change: Some(change) }]).await?;
+        self.propose_metadata(vec![pb::Command {
+            routing_id: unused_channel.channel.id.clone(),
+            change: Some(change),
+        }])
+        .await?;
         let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(unused_channel.channel.clone()) };
         let mut removed = 0;
         if crate::shard::read::member_count(self.shards.db(), &list)? == 0 {
             for (id, last_seq, message_ids) in unused_channel.logs {
-                let remove_channel =
-                    RemoveChannel { channel_type: channel_type(&unused_channel.channel)?, channel_id: &id, last_seq, message_ids };
+                let remove_channel = RemoveChannel {
+                    channel_type: channel_type(&unused_channel.channel)?,
+                    channel_id: &id,
+                    last_seq,
+                    message_ids,
+                };
                 removed += self.propose(group, encode_remove_channel(&remove_channel), RemovalReason::Limit).await?;
             }
         }
         Ok(removed)
     }
 
-    async fn propose(&self, group: &Arc<ChannelGroup>, command: bytes::Bytes, reason: RemovalReason) -> Result<u64, Refusal> {
+    async fn propose(
+        &self,
+        group: &Arc<ChannelGroup>,
+        command: bytes::Bytes,
+        reason: RemovalReason,
+    ) -> Result<u64, Refusal> {
         let proposed = self.shards.wait_until_open(group).await?.propose(command).await;
         self.shards.last_change().record(unix_ms());
         let removed_counter = decode_removed(&proposed?.response)?;
@@ -163,7 +184,8 @@ impl Remover {
                 let id = &found.channel.id;
                 let bucket = crate::shard::keys::bucket(id);
                 self.remove_stream_events(found.stream_cleanups.iter()).await?;
-                let delete = Delete { channel_type: channel_type(&found.channel)?, channel_id: id, messages: found.messages };
+                let delete =
+                    Delete { channel_type: channel_type(&found.channel)?, channel_id: id, messages: found.messages };
                 let command = if self.shards.features() < CHANGES {
                     encode_delete(&delete)
                 } else {
@@ -208,7 +230,8 @@ struct Deletion {
 impl Deletion {
     fn plan(db: &DataDb, request: &pb::FindRequest, now_ms: i64) -> Result<Self, Refusal> {
         let reply = browse::find_messages(db, request)?;
-        let mut rows = StoredMessage::read_all(&reply.records).map_err(|_| StoreError::Malformed { what: "message row" })?;
+        let mut rows =
+            StoredMessage::read_all(&reply.records).map_err(|_| StoreError::Malformed { what: "message row" })?;
         // A request may name the same message in several ways.
         rows.sort_unstable_by_key(|row| row.message_seq);
         rows.dedup_by_key(|row| row.message_seq);
@@ -232,10 +255,16 @@ impl Deletion {
 
 /// Encodes the last version of a deleted message as a `msg` row.
 fn tombstone_row(stored_message: &StoredMessage<'_>, now_ms: i64) -> Vec<u8> {
-    let mut message = BytesMut::from(encode_with_original_hash(&Message { payload: &[], ..stored_message.message }, Some(0)));
+    let mut message =
+        BytesMut::from(encode_with_original_hash(&Message { payload: &[], ..stored_message.message }, Some(0)));
     let time_ms = stored_message.last_edit.map_or(now_ms, |edited| now_ms.max(edited.time_ms + 1));
-    EditInfo { version: stored_message.version().saturating_add(1), time_ms, request_hash: 0, change: pb::MessageChange::Delete }
-        .encode(&mut message);
+    EditInfo {
+        version: stored_message.version().saturating_add(1),
+        time_ms,
+        request_hash: 0,
+        change: pb::MessageChange::Delete,
+    }
+    .encode(&mut message);
     encode_row(stored_message.timestamp_s, &message)
 }
 

@@ -10,9 +10,9 @@ use crate::channel::rows::decode_journal;
 
 const DAY_S: i64 = 86_400;
 
-/// Returns the cutoff time: retention limits may remove only messages that were stored before it. Messages younger than `min_age_s` are kept, because
-/// clients
-/// may still resend them. Messages that a consumer of the journal has not read yet are kept too.
+/// Returns the cutoff time: retention limits may remove only messages that were stored before it. Messages younger than
+/// `min_age_s` are kept, because clients may still resend them. Messages that a consumer of the journal has not read
+/// yet are kept too.
 pub fn removal_cutoff_s(db: &DataDb, group: GroupId, now_s: i64, min_age_s: i64) -> Result<i64, StoreError> {
     // The first unread message is the oldest, unless the clock was set back since then.
     Ok(oldest_unread_time(db, group)?.map_or(now_s, |timestamp_s| timestamp_s.min(now_s)) - min_age_s)
@@ -51,9 +51,10 @@ fn first_message_time(db: &DataDb, journal_row: &[u8]) -> Result<Option<i64>, St
     Ok(None)
 }
 
-/// Whether the clock can be trusted. A clock that jumped ahead makes all messages look old at once. So the clock is suspicious if there are older
-/// messages, but none between one and eight days old. Messages of the last day are ignored, because they may have been stored after the jump. The
-/// check uses only stored data, so a restart does not change the result.
+/// Whether the clock can be trusted. A clock that jumped ahead makes all messages look old at once. So the clock is
+/// suspicious if there are older messages, but none between one and eight days old. Messages of the last day are
+/// ignored, because they may have been stored after the jump. The check uses only stored data, so a restart does not
+/// change the result.
 pub fn is_clock_plausible(db: &DataDb, now_s: i64) -> Result<bool, StoreError> {
     let (mut newest_s, mut outcome) = (None, Ok(()));
     db.scan(Cf::Chan, &[], &[u8::MAX; 3], Direction::Forward, |key, value| {

@@ -1,4 +1,5 @@
-//! Removes the events of stream messages together with the messages. Events are stored with the metadata, by the `client_msg_no` of their message.
+//! Removes the events of stream messages together with the messages. Events are stored with the metadata, by the
+//! `client_msg_no` of their message.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,12 @@ pub struct StreamCleanup {
 }
 
 impl StreamCleanup {
-    fn new(db: &DataDb, channel: &pb::ChannelRef, client_msg_no: &str, row: Option<pb::StreamRow>) -> Result<Self, StoreError> {
+    fn new(
+        db: &DataDb,
+        channel: &pb::ChannelRef,
+        client_msg_no: &str,
+        row: Option<pb::StreamRow>,
+    ) -> Result<Self, StoreError> {
         let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
         let stream_ref = pb::EventsOf { channel: Some(base), client_msg_no: client_msg_no.to_owned() };
         let unfinished = match row {
@@ -39,20 +45,26 @@ impl StreamCleanup {
         Ok(Self { stream_ref, unfinished })
     }
 
-    /// Changes that remove what is stored for the stream. `can_mark_deleted`: the feature level allows marking it as deleted.
+    /// Changes that remove what is stored for the stream. `can_mark_deleted`: the feature level allows marking it as
+    /// deleted.
     pub(super) fn commands(&self, can_mark_deleted: bool) -> [pb::Command; 2] {
-        let (channel, client_msg_no) = (self.stream_ref.channel.clone().unwrap_or_default(), &self.stream_ref.client_msg_no);
+        let (channel, client_msg_no) =
+            (self.stream_ref.channel.clone().unwrap_or_default(), &self.stream_ref.client_msg_no);
         let row = match self.unfinished.clone().filter(|_| can_mark_deleted) {
             Some(row) => pb::StreamRow { deleted: true, ..row }.put_command(client_msg_no),
-            None => pb::Command { routing_id: client_msg_no.clone(), change: Some(Change::Delete(pb::StreamRow::key(client_msg_no))) },
+            None => pb::Command {
+                routing_id: client_msg_no.clone(),
+                change: Some(Change::Delete(pb::StreamRow::key(client_msg_no))),
+            },
         };
         [pb::Command { routing_id: channel.id, change: Some(Change::ForgetEvents(self.stream_ref.clone())) }, row]
     }
 }
 
-/// Returns the streams of all messages below `first_seq`. Equally old events that have no message are removed too. A channel's
-/// normal log and its command log store their events together, so events that belong to the other log are skipped. `first_retained_s`: storage time of the
-/// first remaining message, or the current time if none remains. `open_streams`: `client_msg_no`s to check besides those that have stored events.
+/// Returns the streams of all messages below `first_seq`. Equally old events that have no message are removed too. A
+/// channel's normal log and its command log store their events together, so events that belong to the other log are
+/// skipped. `first_retained_s`: storage time of the first remaining message, or the current time if none remains.
+/// `open_streams`: `client_msg_no`s to check besides those that have stored events.
 pub(super) fn cleanups_for_trim(
     message_log: &MessageLog<'_>,
     channel: &pb::ChannelRef,
@@ -64,7 +76,9 @@ pub(super) fn cleanups_for_trim(
     let base = pb::ChannelRef { id: base_id(&channel.id).to_owned(), r#type: channel.r#type };
     let with_events = stream_events::streams_of_channel(message_log.db, &base)?;
     for client_msg_no in with_events.iter().chain(open_streams).collect::<BTreeSet<_>>() {
-        let Some(stream) = load_stream_row(message_log.db, client_msg_no)?.filter(|stream| stream.channel.as_ref() == Some(channel)) else {
+        let Some(stream) =
+            load_stream_row(message_log.db, client_msg_no)?.filter(|stream| stream.channel.as_ref() == Some(channel))
+        else {
             continue;
         };
         let is_removed = match message_log.find_by_client_msg_no(&stream.from_uid, client_msg_no)? {
@@ -73,7 +87,8 @@ pub(super) fn cleanups_for_trim(
         };
         if is_removed {
             // No backend still writes to an old stream, so its row need not stay.
-            let recent = Some(stream).filter(|stream| id_time_s(stream.message_id) > first_retained_s - STREAM_DURATION_MAX_S);
+            let recent =
+                Some(stream).filter(|stream| id_time_s(stream.message_id) > first_retained_s - STREAM_DURATION_MAX_S);
             cleanups.push(StreamCleanup::new(message_log.db, channel, client_msg_no, recent)?);
         }
     }
@@ -93,7 +108,8 @@ pub(super) fn list_open_streams(db: &DataDb) -> Result<Vec<String>, Refusal> {
     }
 }
 
-/// Returns the stream of a message that is deleted individually. `None`: its `client_msg_no` belongs to the stream of another message.
+/// Returns the stream of a message that is deleted individually. `None`: its `client_msg_no` belongs to the stream of
+/// another message.
 pub(super) fn cleanup_for_delete(
     db: &DataDb,
     channel: &pb::ChannelRef,
@@ -109,5 +125,7 @@ pub(super) fn cleanup_for_delete(
 fn load_stream_row(db: &DataDb, client_msg_no: &str) -> Result<Option<pb::StreamRow>, StoreError> {
     let Ok(key) = keys::row(&pb::StreamRow::key(client_msg_no)) else { return Ok(None) };
     let value = db.get(Cf::Meta, key)?;
-    value.map(|value| pb::StreamRow::decode(value).map_err(|_| StoreError::Malformed { what: "stream row" })).transpose()
+    value
+        .map(|value| pb::StreamRow::decode(value).map_err(|_| StoreError::Malformed { what: "stream row" }))
+        .transpose()
 }

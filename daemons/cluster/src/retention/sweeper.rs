@@ -17,7 +17,8 @@ use crate::node::Reconciler;
 
 /// A suspicious system clock is trusted after this time.
 const TRUST_CLOCK_AFTER: Duration = Duration::from_secs(86_400);
-/// If the system clock jumps ahead by more than this, its plausibility is checked again. A suspended machine also causes such a jump. Unit: ms.
+/// If the system clock jumps ahead by more than this, its plausibility is checked again. A suspended machine also
+/// causes such a jump. Unit: ms.
 const CLOCK_JUMP_MIN_MS: i64 = 60_000;
 
 /// Periodic sweep through all channels.
@@ -49,7 +50,12 @@ enum ClockTrust {
 }
 
 impl Sweeper {
-    pub fn new(remover: Remover, settings: RetentionSettings, reconciler: Option<Reconciler>, suspect_gauge: IntGauge) -> Self {
+    pub fn new(
+        remover: Remover,
+        settings: RetentionSettings,
+        reconciler: Option<Reconciler>,
+        suspect_gauge: IntGauge,
+    ) -> Self {
         let (clock_set_at, clock_trust) = (Instant::now(), ClockTrust::Unknown);
         Self {
             remover,
@@ -103,14 +109,20 @@ impl Sweeper {
             }
             let (now_s, min_age_s) = (self.now_s(), i64::try_from(self.settings.min_age.as_secs()).unwrap_or(i64::MAX));
             let placement = group.placement();
-            let cutoff_s = self.read(move |db| Ok(safeguards::removal_cutoff_s(db, placement.group, now_s, min_age_s)?)).await?;
+            let cutoff_s =
+                self.read(move |db| Ok(safeguards::removal_cutoff_s(db, placement.group, now_s, min_age_s)?)).await?;
             let planner = Planner { settings: self.settings.clone(), forced_age_s: self.forced_age_s, now_s, cutoff_s };
             for bucket in Bucket::all().filter(|bucket| bucket.index() % placement.shard_count == placement.shard) {
-                let (planner, unused_since_s) =
-                    (planner.clone(), cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())));
+                let (planner, unused_since_s) = (
+                    planner.clone(),
+                    cutoff_s.min(now_s.saturating_sub_unsigned(self.settings.temp_channel_ttl.as_secs())),
+                );
                 let (trims, unused) = self
                     .read(move |db| {
-                        Ok((planner.plan_bucket(db, bucket)?, temp_channels::find_unused(db, bucket, &planner.settings, unused_since_s)?))
+                        Ok((
+                            planner.plan_bucket(db, bucket)?,
+                            temp_channels::find_unused(db, bucket, &planner.settings, unused_since_s)?,
+                        ))
                     })
                     .await?;
                 if trims.is_empty() && unused.is_empty() {
@@ -131,7 +143,10 @@ impl Sweeper {
         Ok(())
     }
 
-    async fn read<T: Send + 'static>(&self, read: impl FnOnce(&DataDb) -> Result<T, Refusal> + Send + 'static) -> Result<T, Refusal> {
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&DataDb) -> Result<T, Refusal> + Send + 'static,
+    ) -> Result<T, Refusal> {
         let db = self.remover.shards.db().clone();
         self.remover.readers.read(move || read(&db)).await
     }
@@ -153,14 +168,18 @@ impl Sweeper {
         Ok(())
     }
 
-    /// While the total size of the messages is over its limit, each sweep reduces the age limit by a tenth, so that the oldest messages are removed
-    /// first.
+    /// While the total size of the messages is over its limit, each sweep reduces the age limit by a tenth, so that the
+    /// oldest messages are removed first.
     async fn enforce_total_size(&mut self) -> Result<(), Refusal> {
-        let (garbage_bytes, limit_bytes) = (self.remover.shards.reclaimer().garbage_bytes(), self.settings.total_bytes_max);
+        let (garbage_bytes, limit_bytes) =
+            (self.remover.shards.reclaimer().garbage_bytes(), self.settings.total_bytes_max);
         let settings = self.settings.clone();
         let is_over_limit = move |db: &DataDb| {
-            let used_bytes =
-                [Cf::Msg, Cf::Idx].iter().map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3])).sum::<u64>().saturating_sub(garbage_bytes);
+            let used_bytes = [Cf::Msg, Cf::Idx]
+                .iter()
+                .map(|cf| db.range_bytes(*cf, &[], &[u8::MAX; 3]))
+                .sum::<u64>()
+                .saturating_sub(garbage_bytes);
             Ok(used_bytes > limit_bytes && used_bytes.saturating_sub(plan::exempt_bytes(db, &settings)?) > limit_bytes)
         };
         if limit_bytes == 0 || !self.read(is_over_limit).await? {
@@ -192,7 +211,10 @@ impl Sweeper {
     fn check_clock_skew(&self) -> bool {
         let is_skewed = self.reconciler.as_ref().is_some_and(|reconciler| reconciler.clock_offsets().has_large_skew());
         if is_skewed && self.suspect_gauge.get() == 0 {
-            tracing::warn!("the clocks of the nodes differ: retention is paused until they agree. Run `wkctl nodes` to compare them");
+            tracing::warn!(
+                "the clocks of the nodes differ: retention is paused until they agree. Run `wkctl nodes` to compare \
+                 them"
+            );
         }
         self.suspect_gauge.set(i64::from(is_skewed || self.clock_trust == ClockTrust::Suspect));
         is_skewed
@@ -207,12 +229,12 @@ impl Sweeper {
         if self.clock_trust == ClockTrust::Trusted {
             return Ok(true);
         }
-        let is_trusted =
-            self.clock_set_at.elapsed() >= TRUST_CLOCK_AFTER || self.read(move |db| Ok(safeguards::is_clock_plausible(db, now_s)?)).await?;
+        let is_trusted = self.clock_set_at.elapsed() >= TRUST_CLOCK_AFTER
+            || self.read(move |db| Ok(safeguards::is_clock_plausible(db, now_s)?)).await?;
         if !is_trusted && self.clock_trust == ClockTrust::Unknown {
             tracing::warn!(
-                "there are no messages from the last days: is the clock of this machine right? Retention is paused for a day, or until \
-                 such messages exist"
+                "there are no messages from the last days: is the clock of this machine right? Retention is paused for \
+                 a day, or until such messages exist"
             );
         }
         self.clock_trust = if is_trusted { ClockTrust::Trusted } else { ClockTrust::Suspect };

@@ -1,5 +1,5 @@
-//! Removes unused temporary channels. Sending a command to a list of users creates a temporary channel for that list. Without removal these channels
-//! would accumulate.
+//! Removes unused temporary channels. Sending a command to a list of users creates a temporary channel for that list.
+//! Without removal these channels would accumulate.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,8 @@ use super::plan::load_overrides;
 use crate::browse::{MessageLog, decode_channel, decode_message};
 use crate::shard::keys;
 
-/// Maximum number of index rows by message id that are removed with a channel. Any further index rows are left in the database.
+/// Maximum number of index rows by message id that are removed with a channel. Any further index rows are left in the
+/// database.
 const INDEX_ROWS_MAX: usize = 10_000;
 
 /// A temporary channel that was not used for a long time.
@@ -25,7 +26,8 @@ pub(super) struct UnusedChannel {
     pub(super) logs: Vec<(String, u64, Vec<i64>)>,
 }
 
-/// Temporary channels of a bucket that have had no message since `since_s`. Channels whose own limits keep everything are skipped.
+/// Temporary channels of a bucket that have had no message since `since_s`. Channels whose own limits keep everything
+/// are skipped.
 pub(super) fn find_unused(
     db: &DataDb,
     bucket: Bucket,
@@ -34,7 +36,9 @@ pub(super) fn find_unused(
 ) -> Result<Vec<UnusedChannel>, StoreError> {
     let overrides = load_overrides(db, bucket)?;
     let is_exempt = |id: &String| {
-        overrides.get(&(ChannelType::TEMP.0, id.clone())).is_some_and(|overrides| settings.is_exempt(ChannelType::TEMP.0, Some(*overrides)))
+        overrides
+            .get(&(ChannelType::TEMP.0, id.clone()))
+            .is_some_and(|overrides| settings.is_exempt(ChannelType::TEMP.0, Some(*overrides)))
     };
     let (mut ids, malformed) = (BTreeSet::new(), || StoreError::Malformed { what: "key of a temporary channel" });
     // Keys of logs contain type and id. Keys of subscriber counts contain type, length of the id, and id.

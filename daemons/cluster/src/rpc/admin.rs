@@ -27,7 +27,8 @@ pub struct AdminService {
 }
 
 impl AdminService {
-    /// Creates the service. Its backups end with `stop`, and `tasks` wait for them. `reconciler`: `None` for a single node.
+    /// Creates the service. Its backups end with `stop`, and `tasks` wait for them. `reconciler`: `None` for a single
+    /// node.
     pub fn new(
         dispatcher: Arc<Dispatcher>,
         backups: Arc<Backups>,
@@ -49,7 +50,9 @@ impl Admin for AdminService {
     async fn log(&self, request: Request<pb::LogRequest>) -> Result<Response<pb::LogReply>, tonic::Status> {
         let request = request.into_inner();
         let id = u32::try_from(request.group).ok().map(GroupId);
-        let group = id.and_then(|id| self.dispatcher.shards.groups().get(id)).ok_or_else(|| tonic::Status::not_found("no such group"))?;
+        let group = id
+            .and_then(|id| self.dispatcher.shards.groups().get(id))
+            .ok_or_else(|| tonic::Status::not_found("no such group"))?;
         let page = self.dispatcher.read_pool.read(move || raft_log::read_page(&group, &request)).await;
         page.map(Response::new).map_err(|refusal| tonic::Status::failed_precondition(refusal.detail.into_owned()))
     }
@@ -65,11 +68,17 @@ impl Admin for AdminService {
         Ok(Response::new(ReceiverStream::new(parts)))
     }
 
-    async fn backup_kept(&self, request: Request<pb::BackupKeptRequest>) -> Result<Response<pb::BackupKeptReply>, tonic::Status> {
+    async fn backup_kept(
+        &self,
+        request: Request<pb::BackupKeptRequest>,
+    ) -> Result<Response<pb::BackupKeptReply>, tonic::Status> {
         let pb::BackupKeptRequest { moment_ms, bytes, full } = request.into_inner();
         let backups = Arc::clone(&self.backups);
-        let result = self.dispatcher.slow_read_pool.read(move || Ok(backups.last_backup().record(moment_ms, bytes))).await;
-        result.map_err(|refusal| refusal.to_status())?.map_err(|err| tonic::Status::internal(format!("note the backup: {err}")))?;
+        let result =
+            self.dispatcher.slow_read_pool.read(move || Ok(backups.last_backup().record(moment_ms, bytes))).await;
+        result
+            .map_err(|refusal| refusal.to_status())?
+            .map_err(|err| tonic::Status::internal(format!("note the backup: {err}")))?;
         tracing::info!(bytes, full, "a backup was made");
         Ok(Response::new(pb::BackupKeptReply {}))
     }

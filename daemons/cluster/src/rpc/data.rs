@@ -1,8 +1,8 @@
 //! `wk.cluster.v1.Data/Open`: batched requests, answered in any order.
 //!
-//! Each stream has one task. From the moment a request is read, it holds a permit for the response queue of the stream. So if a client does not read its
-//! responses, no further requests are read. Appends, proposals and reads answer from callbacks. Only long polls and calls to several groups are
-//! futures, and these run in the task of the stream.
+//! Each stream has one task. From the moment a request is read, it holds a permit for the response queue of the stream.
+//! So if a client does not read its responses, no further requests are read. Appends, proposals and reads answer from
+//! callbacks. Only long polls and calls to several groups are futures, and these run in the task of the stream.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -33,7 +33,8 @@ use crate::channel::{command as channel_command, read as messages};
 use crate::error::Refusal;
 use crate::ids::IdService;
 use crate::limits::{
-    CONSUMER_NAME_BYTES_MAX, CURSORS_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX, REQUESTS_IN_FLIGHT_MAX,
+    CONSUMER_NAME_BYTES_MAX, CURSORS_MAX, INLINE_QUERIES_MAX, INLINE_ROWS_MAX, JOURNAL_WAIT_MS_MAX,
+    REQUESTS_IN_FLIGHT_MAX,
 };
 use crate::metrics::{Metrics, REQUEST_KINDS, RefusalReason};
 use crate::node::Shards;
@@ -135,9 +136,14 @@ async fn serve_stream(
 impl Dispatcher {
     /// Starts a request. Returns the future that finishes it, if there is one.
     ///
-    /// Small reads of messages and conversations run on this thread, unless `is_queued`. Otherwise appends would wait behind the reads of all
-    /// clients that come back at once.
-    fn dispatch(self: &Arc<Self>, request: pb::Request, permit: mpsc::OwnedPermit<StreamItem>, is_queued: bool) -> Option<PendingWork> {
+    /// Small reads of messages and conversations run on this thread, unless `is_queued`. Otherwise appends would wait
+    /// behind the reads of all clients that come back at once.
+    fn dispatch(
+        self: &Arc<Self>,
+        request: pb::Request,
+        permit: mpsc::OwnedPermit<StreamItem>,
+        is_queued: bool,
+    ) -> Option<PendingWork> {
         let in_flight = match &request.op {
             Some(Op::Append(_) | Op::Propose(_) | Op::Clear(_) | Op::Delete(_) | Op::Import(_) | Op::Edit(_)) => {
                 self.metrics.writes_in_flight()
@@ -169,13 +175,15 @@ impl Dispatcher {
                 let is_inline = !is_queued && request.limit <= INLINE_ROWS_MAX;
                 match is_inline.then(|| messages::read_range(&self.shards.db().memory_only(), &request)) {
                     Some(Ok(reply)) => responder.respond(ReplyResult::Read(reply)),
-                    _ => self.read(&self.read_pool, responder, move |db| messages::read_range(db, &request).map(ReplyResult::Read)),
+                    _ => self.read(&self.read_pool, responder, move |db| {
+                        messages::read_range(db, &request).map(ReplyResult::Read)
+                    }),
                 }
             }
             Op::News(request) => self.sync_conversations(responder, request, is_queued),
-            Op::Scan(request) => {
-                self.read(&self.read_pool, responder, move |db| metadata::scan_members(db, &request).map(ReplyResult::Scan))
-            }
+            Op::Scan(request) => self.read(&self.read_pool, responder, move |db| {
+                metadata::scan_members(db, &request).map(ReplyResult::Scan)
+            }),
             Op::LoadCursors(request) => self.load_cursors(responder, request.consumer),
             Op::Propose(request) => self.propose(responder, request),
             Op::AllocIds(request) => return Some(Arc::clone(self).alloc_ids(responder, request).boxed()),
@@ -185,22 +193,27 @@ impl Dispatcher {
             Op::Delete(request) => return Some(Arc::clone(self).delete(responder, request).boxed()),
             Op::Import(request) => return Some(Arc::clone(self).import(responder, request).boxed()),
             Op::Edit(request) => return Some(Arc::clone(self).edit(responder, request).boxed()),
-            Op::Edited(request) => {
-                self.read(&self.read_pool, responder, move |db| browse::list_edited(db, &request).map(ReplyResult::Edited))
-            }
+            Op::Edited(request) => self
+                .read(&self.read_pool, responder, move |db| browse::list_edited(db, &request).map(ReplyResult::Edited)),
             Op::Search(_) => self.search(&self.search_pool, responder, op),
             Op::Newest(_) => self.search(&self.list_pool, responder, op),
-            Op::Channels(ref request) if request.newest && request.through.is_some() => self.search(&self.list_pool, responder, op),
+            Op::Channels(ref request) if request.newest && request.through.is_some() => {
+                self.search(&self.list_pool, responder, op)
+            }
             Op::Find(request) => {
                 let this = Arc::clone(self);
-                self.submit(&self.slow_read_pool, responder, move |db, responder| match browse::try_find_quickly(db, &request) {
-                    Ok(None) => this.search(&this.search_pool, responder, Op::Find(request)),
-                    found => responder.finish(found.map(|reply| ReplyResult::Find(reply.unwrap_or_default()))),
+                self.submit(&self.slow_read_pool, responder, move |db, responder| {
+                    match browse::try_find_quickly(db, &request) {
+                        Ok(None) => this.search(&this.search_pool, responder, Op::Find(request)),
+                        found => responder.finish(found.map(|reply| ReplyResult::Find(reply.unwrap_or_default()))),
+                    }
                 });
             }
             Op::Extent(request) => {
                 let settings = Arc::clone(&self.remover.settings);
-                self.read(&self.slow_read_pool, responder, move |db| channel_usage(db, &settings, &request).map(ReplyResult::Extent));
+                self.read(&self.slow_read_pool, responder, move |db| {
+                    channel_usage(db, &settings, &request).map(ReplyResult::Extent)
+                });
             }
             Op::Readers(request) => {
                 let read_positions = Arc::clone(&self.read_positions);
@@ -208,27 +221,35 @@ impl Dispatcher {
                     read_positions.count_readers(db, &request, Instant::now()).map(ReplyResult::Readers)
                 });
             }
-            Op::Events(request) => {
-                self.read(&self.read_pool, responder, move |db| stream_events::read(db, request).map(ReplyResult::Events))
-            }
-            Op::Spool(request) => {
-                self.read(&self.slow_read_pool, responder, reads::spool_read(request, self.appender.gate().clocks_differ()))
-            }
+            Op::Events(request) => self
+                .read(&self.read_pool, responder, move |db| stream_events::read(db, request).map(ReplyResult::Events)),
+            Op::Spool(request) => self.read(
+                &self.slow_read_pool,
+                responder,
+                reads::spool_read(request, self.appender.gate().clocks_differ()),
+            ),
             slow => self.read(&self.slow_read_pool, responder, move |db| reads::slow_read(db, slow)),
         }
         None
     }
 
-    /// Finds conversations with new messages. Answers at once if the rows are in memory and the request has not queued up.
+    /// Finds conversations with new messages. Answers at once if the rows are in memory and the request has not queued
+    /// up.
     fn sync_conversations(&self, responder: PendingResponse, request: pb::NewsRequest, is_queued: bool) {
         match (!is_queued).then(|| {
-            conversation_sync::changed_conversations(&self.shards.db().memory_only(), &self.last_seq_cache, &request, INLINE_ROWS_MAX)
+            conversation_sync::changed_conversations(
+                &self.shards.db().memory_only(),
+                &self.last_seq_cache,
+                &request,
+                INLINE_ROWS_MAX,
+            )
         }) {
             Some(Ok(reply)) => responder.respond(ReplyResult::News(reply)),
             _ => {
                 let last_seq_cache = Arc::clone(&self.last_seq_cache);
                 self.read(&self.slow_read_pool, responder, move |db| {
-                    conversation_sync::changed_conversations(db, &last_seq_cache, &request, u32::MAX).map(ReplyResult::News)
+                    conversation_sync::changed_conversations(db, &last_seq_cache, &request, u32::MAX)
+                        .map(ReplyResult::News)
                 });
             }
         }
@@ -251,7 +272,12 @@ impl Dispatcher {
     }
 
     /// Runs a job on a reader thread. The job sends the answer itself.
-    fn submit(&self, pool: &ReadPool, responder: PendingResponse, run: impl FnOnce(&wk_store::DataDb, PendingResponse) + Send + 'static) {
+    fn submit(
+        &self,
+        pool: &ReadPool,
+        responder: PendingResponse,
+        run: impl FnOnce(&wk_store::DataDb, PendingResponse) + Send + 'static,
+    ) {
         let db = self.shards.db().clone();
         // Shared with the job, so that the request can still be refused when the queue is full.
         let responder = Arc::new(parking_lot::Mutex::new(Some(responder)));
@@ -297,7 +323,11 @@ impl Dispatcher {
             return Err(Refusal::rejected("after_each must have one index for each bucket"));
         }
         let after_each = request.after_each.iter().copied().chain(std::iter::repeat(0));
-        let buckets = request.buckets.iter().zip(after_each).filter_map(|(bucket, after)| Some((u16::try_from(*bucket).ok()?, after)));
+        let buckets = request
+            .buckets
+            .iter()
+            .zip(after_each)
+            .filter_map(|(bucket, after)| Some((u16::try_from(*bucket).ok()?, after)));
         let mut buckets: Vec<(u16, u64)> = buckets.collect();
         buckets.sort_unstable();
         let poll_timeout = Duration::from_millis(request.wait_ms.min(JOURNAL_WAIT_MS_MAX));
@@ -315,7 +345,8 @@ impl Dispatcher {
             // The applied index is read before the rows: all rows up to it are then visible.
             let applied = channel.applied_index();
             let (db, page_query) = (self.shards.db().clone(), query.clone());
-            let (entries, upto) = self.read_pool.read(move || messages::read_journal(&db, &page_query, applied)).await?;
+            let (entries, upto) =
+                self.read_pool.read(move || messages::read_journal(&db, &page_query, applied)).await?;
             query.after = upto;
             let newer = journal.wait_for(|index| *index > upto);
             if !entries.is_empty() || tokio::time::timeout_at(deadline, newer).await.is_err() {
@@ -330,8 +361,8 @@ impl Dispatcher {
         responder.finish(outcome.map(reply));
     }
 
-    /// Saves cursors in all groups in parallel. With an owner, the commands go through the queues of the groups, after all appends that were accepted
-    /// before. So once the cursors are saved, no append of an earlier owner is pending.
+    /// Saves cursors in all groups in parallel. With an owner, the commands go through the queues of the groups, after
+    /// all appends that were accepted before. So once the cursors are saved, no append of an earlier owner is pending.
     async fn propose_cursors(&self, cursors: &[pb::Cursor], owner: Option<&pb::Owner>) -> Result<Vec<u64>, Refusal> {
         if cursors.len() > CURSORS_MAX {
             return Err(Refusal::too_large("too many cursors"));
@@ -346,23 +377,32 @@ impl Dispatcher {
                 let bucket = Bucket::from_index(bucket).ok_or_else(|| Refusal::rejected("bucket is out of range"))?;
                 self.appender.claim_bucket(bucket, owner)?;
             }
-            let change = CursorChange { consumer: &cursor.consumer, bucket, index: cursor.index, remove: cursor.remove };
+            let change =
+                CursorChange { consumer: &cursor.consumer, bucket, index: cursor.index, remove: cursor.remove };
             by_group.entry(cursor.group).or_default().push(change);
         }
         let mut proposals = FuturesUnordered::new();
         for (shard, changes) in by_group {
             let channel = self.shards.channel_group_at(shard).ok_or_else(|| Refusal::rejected("no such group"))?;
-            // A group without data has no appends of an older owner, and a bucket gets its cursor with its first message. So there is nothing to
-            // save, and the group need not be opened.
+            // A group without data has no appends of an older owner, and a bucket gets its cursor with its first
+            // message. So there is nothing to save, and the group need not be opened.
             let is_unused = owner.is_some() && !channel.is_started() && changes.iter().all(|change| change.index == 0);
             if is_unused || channel.group().is_none() && changes.iter().all(|change| change.remove) {
                 continue;
             }
-            let version = if self.shards.features() < RETENTION { channel_command::VERSION } else { channel_command::RETENTION_VERSION };
+            let version = if self.shards.features() < RETENTION {
+                channel_command::VERSION
+            } else {
+                channel_command::RETENTION_VERSION
+            };
             let command = encode_cursors(version, changes.into_iter());
             proposals.push(async move {
                 let group = self.shards.wait_until_open(channel).await?;
-                let proposed = if owner.is_some() { channel.propose_in_order(command, 0).await? } else { group.propose(command).await? };
+                let proposed = if owner.is_some() {
+                    channel.propose_in_order(command, 0).await?
+                } else {
+                    group.propose(command).await?
+                };
                 if proposed.response.is_empty() {
                     return Ok((shard, proposed.index));
                 }

@@ -26,10 +26,13 @@ impl Dispatcher {
     /// Proposes the new row of a message. The state machine decides whether the message still has the expected version.
     async fn propose_edit(&self, request_hash: pb::EditRequest) -> Result<pb::EditReply, Refusal> {
         if self.shards.features() < EDITS {
-            return Err(Refusal::not_ready("edits come 10 minutes after the upgrade, with several nodes by `wkctl nodes upgrade`"));
+            return Err(Refusal::not_ready(
+                "edits come 10 minutes after the upgrade, with several nodes by `wkctl nodes upgrade`",
+            ));
         }
         self.appender.gate().check()?;
-        let change = if self.shards.features() < CHANGES { pb::MessageChange::Unspecified } else { request_hash.change() };
+        let change =
+            if self.shards.features() < CHANGES { pb::MessageChange::Unspecified } else { request_hash.change() };
         let Some(channel) = &request_hash.channel else { return Err(Refusal::rejected("request has no channel")) };
         let (kind, id, seq) = (channel_type(channel)?, &*channel.id, request_hash.message_seq.into());
         let command = if change == pb::MessageChange::StreamEnd && request_hash.payload.is_empty() {
@@ -39,7 +42,8 @@ impl Dispatcher {
             let Some(row) = self.read_pool.read(move || build_edited_row(&db, &owned_request)).await? else {
                 return Ok(to_reply(EditResult::Missing));
             };
-            let hash = hash64(&[request_hash.request_id.as_bytes(), &hash_payload(&request_hash.payload).to_be_bytes()]);
+            let hash =
+                hash64(&[request_hash.request_id.as_bytes(), &hash_payload(&request_hash.payload).to_be_bytes()]);
             let edit = Edit {
                 now_ms: unix_ms(),
                 channel_type: kind,
@@ -61,8 +65,8 @@ impl Dispatcher {
     }
 }
 
-/// Creates the new row of a message, with the new payload and the hash of the payload that was first sent. The state machine appends the version.
-/// `None`: there is no such message.
+/// Creates the new row of a message, with the new payload and the hash of the payload that was first sent. The state
+/// machine appends the version. `None`: there is no such message.
 fn build_edited_row(db: &DataDb, request: &pb::EditRequest) -> Result<Option<Vec<u8>>, Refusal> {
     let channel_ref = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
     let (bucket, Some(row)) = read_channel(db, channel_ref)? else { return Ok(None) };

@@ -1,4 +1,5 @@
-//! Pure functions that derive the state of the cluster from the reports of its nodes. `wkctl`, pages, metrics and alerts all show these results.
+//! Pure functions that derive the state of the cluster from the reports of its nodes. `wkctl`, pages, metrics and
+//! alerts all show these results.
 
 use wk_proto::cluster::v1::{NodeState, NodesReply, Trouble, TroubleKind};
 
@@ -9,7 +10,12 @@ fn is_reachable(node: &NodeState) -> bool {
 }
 
 /// Problems of a node, the worst first. `link_problems`: its missing connections; `other_problems`: other problems.
-pub(super) fn node_problems(node: &NodeState, serving_node: u32, link_problems: &[String], other_problems: &[String]) -> Vec<Trouble> {
+pub(super) fn node_problems(
+    node: &NodeState,
+    serving_node: u32,
+    link_problems: &[String],
+    other_problems: &[String],
+) -> Vec<Trouble> {
     let problem = |kind: TroubleKind, text: String| Trouble { node: node.id, kind: kind.into(), text };
     if !is_reachable(node) {
         let reason = link_problems.first().map(|reason| format!(": it {reason}")).unwrap_or_default();
@@ -21,7 +27,10 @@ pub(super) fn node_problems(node: &NodeState, serving_node: u32, link_problems: 
     }
     found.extend(node.troubles.iter().map(|text| problem(TroubleKind::Process, text.clone())));
     if node.no_clients && node.troubles.is_empty() {
-        found.push(problem(TroubleKind::NoClients, format!("takes no clients, because node {serving_node} does not deliver to them")));
+        found.push(problem(
+            TroubleKind::NoClients,
+            format!("takes no clients, because node {serving_node} does not deliver to them"),
+        ));
     }
     found.extend(link_problems.iter().map(|text| problem(TroubleKind::Cut, text.clone())));
     found.extend(other_problems.iter().map(|text| problem(TroubleKind::Waits, text.clone())));
@@ -38,7 +47,8 @@ pub(super) fn assess(mut reply: NodesReply) -> NodesReply {
     let is_intact = |id: u32| node(id).is_some_and(|node| is_reachable(node) && node.lacks.is_empty());
     let quorum = reply.votes.len() / 2 + 1;
     let (intact, missing): (Vec<u32>, Vec<u32>) = reply.votes.iter().partition(|id| is_intact(**id));
-    let full_node = node(reply.home).filter(|serving_node| is_reachable(serving_node) && !serving_node.cannot_store.is_empty());
+    let full_node =
+        node(reply.home).filter(|serving_node| is_reachable(serving_node) && !serving_node.cannot_store.is_empty());
     reply.no_majority = intact.len() < quorum;
     if reply.no_majority {
         let all_unreachable = missing.iter().all(|id| node(*id).is_none_or(|node| !is_reachable(node)));
@@ -87,7 +97,14 @@ mod tests {
     /// Builds the reply for a cluster in which node 1 serves and the first `voter_count` nodes vote.
     fn assess_cluster(nodes: Vec<NodeState>, voter_count: u32) -> NodesReply {
         let problems = nodes.iter().flat_map(|node| node_problems(node, 1, &[], &[])).collect();
-        assess(NodesReply { node: 1, home: 1, nodes, votes: (1..=voter_count).collect(), troubles: problems, ..NodesReply::default() })
+        assess(NodesReply {
+            node: 1,
+            home: 1,
+            nodes,
+            votes: (1..=voter_count).collect(),
+            troubles: problems,
+            ..NodesReply::default()
+        })
     }
 
     fn unreachable(id: u32) -> NodeState {
@@ -99,10 +116,19 @@ mod tests {
         let summary = |nodes: Vec<NodeState>, voter_count| assess_cluster(nodes, voter_count).outlook;
         assert_eq!(summary(vec![node(1), node(2), node(3)], 3), "All is well. One node may fail.");
         assert_eq!(summary((1..=5).map(node).collect(), 5), "All is well. Two nodes may fail.");
-        assert_eq!(summary(vec![node(1), node(2), unreachable(3)], 3), "Messages are stored, but no other node may fail now.");
-        assert_eq!(summary(vec![node(1), unreachable(2), unreachable(3)], 3), "Nothing is stored: nodes 2 and 3 are away.");
+        assert_eq!(
+            summary(vec![node(1), node(2), unreachable(3)], 3),
+            "Messages are stored, but no other node may fail now."
+        );
+        assert_eq!(
+            summary(vec![node(1), unreachable(2), unreachable(3)], 3),
+            "Nothing is stored: nodes 2 and 3 are away."
+        );
         assert_eq!(summary(vec![unreachable(1), node(2)], 1), "Nothing is stored: node 1 is away.");
-        assert_eq!(summary(vec![node(1), node(2)], 1), "All is well, but node 1 may not fail. With three nodes any one may.");
+        assert_eq!(
+            summary(vec![node(1), node(2)], 1),
+            "All is well, but node 1 may not fail. With three nodes any one may."
+        );
         assert_eq!(summary(vec![node(1)], 1), "", "it is alone");
     }
 
@@ -111,15 +137,24 @@ mod tests {
         let outdated = NodeState { lacks: "has an old disk".into(), ..node(2) };
         let reply = assess_cluster(vec![node(1), outdated.clone(), node(3)], 3);
         assert_eq!((reply.may_fail, reply.nothing_stored.as_str()), (0, ""));
-        assert_eq!(reply.troubles, [Trouble { node: 2, kind: TroubleKind::Lacks.into(), text: "has an old disk".into() }]);
-        assert_eq!(assess_cluster(vec![node(1), outdated, unreachable(3)], 3).nothing_stored, "nodes 2 and 3 are away or not whole");
+        assert_eq!(
+            reply.troubles,
+            [Trouble { node: 2, kind: TroubleKind::Lacks.into(), text: "has an old disk".into() }]
+        );
+        assert_eq!(
+            assess_cluster(vec![node(1), outdated, unreachable(3)], 3).nothing_stored,
+            "nodes 2 and 3 are away or not whole"
+        );
     }
 
     #[test]
     fn full_disk_blocks_writes_only_on_serving_node() {
         let full_disk = |id| NodeState { cannot_store: "the disk of /data is full".into(), ..node(id) };
         let full_follower = assess_cluster(vec![node(1), full_disk(2), node(3)], 3);
-        assert_eq!((full_follower.may_fail, full_follower.nothing_stored.as_str(), full_follower.troubles.len()), (0, "", 1));
+        assert_eq!(
+            (full_follower.may_fail, full_follower.nothing_stored.as_str(), full_follower.troubles.len()),
+            (0, "", 1)
+        );
         assert_eq!(
             assess_cluster(vec![full_disk(1), node(2), node(3)], 3).nothing_stored,
             "node 1, which serves, says: the disk of /data is full"
@@ -131,7 +166,10 @@ mod tests {
         let failing = NodeState { troubles: vec!["gateway@0 keeps crashing".into()], no_clients: true, ..node(3) };
         let problem_texts = |node: &NodeState, link_problems: &[&str]| -> Vec<String> {
             let link_problems: Vec<String> = link_problems.iter().map(|reason| (*reason).to_owned()).collect();
-            node_problems(node, 1, &link_problems, &["its clock is wrong".to_owned()]).into_iter().map(|problem| problem.text).collect()
+            node_problems(node, 1, &link_problems, &["its clock is wrong".to_owned()])
+                .into_iter()
+                .map(|problem| problem.text)
+                .collect()
         };
         assert_eq!(
             problem_texts(&failing, &["does not reach node 1"]),
@@ -145,8 +183,14 @@ mod tests {
             problem_texts(&NodeState { silent_ms: Some(9_000), ..failing }, &["is not reached at a:1: refused"]),
             ["is away: it is not reached at a:1: refused"]
         );
-        let both =
-            assess_cluster(vec![node(1), NodeState { troubles: vec!["gateway@0 does not run".into()], ..node(2) }, unreachable(3)], 3);
-        assert_eq!(both.troubles.iter().map(|problem| problem.node).collect::<Vec<_>>(), [3, 2], "the worst comes first");
+        let both = assess_cluster(
+            vec![node(1), NodeState { troubles: vec!["gateway@0 does not run".into()], ..node(2) }, unreachable(3)],
+            3,
+        );
+        assert_eq!(
+            both.troubles.iter().map(|problem| problem.node).collect::<Vec<_>>(),
+            [3, 2],
+            "the worst comes first"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! `wk.cluster.v1.Nodes`: the nodes of the cluster, the state of their replicas, reasons for delays, and the addresses of their processes.
+//! `wk.cluster.v1.Nodes`: the nodes of the cluster, the state of their replicas, reasons for delays, and the addresses
+//! of their processes.
 
 mod describe;
 mod preconditions;
@@ -32,7 +33,8 @@ use crate::node::{Layout, Reconciler};
 use crate::peer::{Links, PeerAddress, PeerStatus};
 use crate::rpc::health;
 use describe::{
-    connection_problems, duplicate_node_problem, foreign_address_problem, is_gateway_unserved, node_state, persistent_problems,
+    connection_problems, duplicate_node_problem, foreign_address_problem, is_gateway_unserved, node_state,
+    persistent_problems,
 };
 use preconditions::{failover_blocker, first_unreachable, quorum_blocker, removal_blocker, slow_node_reconnect};
 
@@ -51,48 +53,73 @@ pub struct NodesService {
 impl NodesService {
     /// Creates the service. With `links` it also starts the reconciler, which runs in `tasks` until `stop`.
     #[must_use]
-    pub fn start(local: LocalNode, links: Option<Links>, peer_config: &PeerConfig, tasks: &TaskTracker, stop: &CancellationToken) -> Self {
+    pub fn start(
+        local: LocalNode,
+        links: Option<Links>,
+        peer_config: &PeerConfig,
+        tasks: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Self {
         let reconciler = links.map(|links| Reconciler::new(local.clone(), links, peer_config.clone()));
         if let Some(reconciler) = reconciler.clone() {
             tasks.spawn(reconciler.run(stop.clone()));
         }
         let remote_table = watch::channel(reconciler.is_none().then(ClusterTable::default)).0;
-        Self { local, reconciler, remote_table, last_slow_reconnect: Arc::default(), stop_streams: CancellationToken::new() }
+        Self {
+            local,
+            reconciler,
+            remote_table,
+            last_slow_reconnect: Arc::default(),
+            stop_streams: CancellationToken::new(),
+        }
     }
 
-    /// Connects the daemons of this node with those of other nodes, in both directions. `runtime_dir`: folder of the node's sockets.
+    /// Connects the daemons of this node with those of other nodes, in both directions. `runtime_dir`: folder of the
+    /// node's sockets.
     pub async fn connect_processes(self, runtime_dir: PathBuf) {
         let Some(reconciler) = &self.reconciler else { return };
         let processes = reconciler.links().processes();
         let table = runtime_dir.join(NODE_SOCKET);
         let sockets = runtime_dir.join("s");
-        let publish_local = follow_node(&table, "cluster@0", |table| table.into_iter().for_each(|table| processes.set_table(table)));
+        let publish_local =
+            follow_node(&table, "cluster@0", |table| table.into_iter().for_each(|table| processes.set_table(table)));
         let track_remote = async {
             let mut members = self.local.cluster_state.subscribe();
             let mut remote_changed = processes.remote_changed();
             let started = Instant::now();
             let mut last_error = None;
             loop {
-                let mut remote = RemoteProcesses::build(&members.borrow_and_update(), self.local.node, &sockets, |node| {
-                    reconciler.links().peer_status(node)
-                });
-                let error = reconciler.links().sync_tunnels(std::mem::take(&mut remote.sockets)).err().map(|err| err.to_string());
+                let mut remote =
+                    RemoteProcesses::build(&members.borrow_and_update(), self.local.node, &sockets, |node| {
+                        reconciler.links().peer_status(node)
+                    });
+                let error = reconciler
+                    .links()
+                    .sync_tunnels(std::mem::take(&mut remote.sockets))
+                    .err()
+                    .map(|err| err.to_string());
                 if let Some(err) = &error {
                     // This node works without the processes of other nodes.
                     (remote.table.nodes, remote.table.met) = (Vec::new(), u64::MAX);
                     if error != last_error {
-                        tracing::error!(err, "processes of other nodes are not reached: sockets in the runtime folder cannot be made");
+                        tracing::error!(
+                            err,
+                            "processes of other nodes are not reached: sockets in the runtime folder cannot be made"
+                        );
                     }
                 }
                 last_error = error;
-                // After a restart, wait until every node has sent its state. If a process were missing in the table for a moment, messages in flight
-                // to it would be lost.
-                let is_connecting = |peer: PeerAddress| reconciler.links().peer_status(peer.node).is_connecting(started.elapsed());
+                // After a restart, wait until every node has sent its state. If a process were missing in the table for
+                // a moment, messages in flight to it would be lost.
+                let is_connecting =
+                    |peer: PeerAddress| reconciler.links().peer_status(peer.node).is_connecting(started.elapsed());
                 if remote.unreported_nodes == 0
-                    || started.elapsed() > UNREACHABLE_AFTER && !reconciler.links().peers().into_iter().any(is_connecting)
+                    || started.elapsed() > UNREACHABLE_AFTER
+                        && !reconciler.links().peers().into_iter().any(is_connecting)
                 {
                     processes.set_remote_gateways(remote.gateways());
-                    self.remote_table.send_if_modified(|current| current.replace(remote.table.clone()) != Some(remote.table));
+                    self.remote_table
+                        .send_if_modified(|current| current.replace(remote.table.clone()) != Some(remote.table));
                 }
                 // Errors are impossible: both senders live as long as this function.
                 tokio::select! {
@@ -121,7 +148,10 @@ impl NodesService {
 
     fn peer_status(&self, node: NodeId) -> PeerStatus {
         if node == self.local.node {
-            let state = self.reconciler.as_ref().map_or_else(|| self.local.local_state(), |reconciler| reconciler.links().local_state());
+            let state = self
+                .reconciler
+                .as_ref()
+                .map_or_else(|| self.local.local_state(), |reconciler| reconciler.links().local_state());
             return PeerStatus { last_state: Some(state), silence: Some(Duration::ZERO), ..PeerStatus::default() };
         }
         self.reconciler.as_ref().map(|reconciler| reconciler.links().peer_status(node)).unwrap_or_default()
@@ -129,7 +159,11 @@ impl NodesService {
 
     /// Configuration keys whose values differ between `node` and the serving node `serving_node`.
     fn differing_settings(&self, node: NodeId, serving_node: NodeId) -> Vec<String> {
-        self.reconciler.iter().flat_map(|reconciler| reconciler.links().differing_settings(node, serving_node)).map(str::to_owned).collect()
+        self.reconciler
+            .iter()
+            .flat_map(|reconciler| reconciler.links().differing_settings(node, serving_node))
+            .map(str::to_owned)
+            .collect()
     }
 
     /// Voters of each group.
@@ -149,16 +183,26 @@ impl NodesService {
             .map(|member| {
                 let peer = self.peer_status(member.id);
                 let known_features = peer.last_state.as_ref().map_or(0, |reported| reported.features);
-                let groups_without_vote =
-                    voter_sets.iter().filter(|voter_sets| voters.contains(&member.id) && !voter_sets.contains(&member.id)).count();
+                let groups_without_vote = voter_sets
+                    .iter()
+                    .filter(|voter_sets| voters.contains(&member.id) && !voter_sets.contains(&member.id))
+                    .count();
                 let serving_node = members.serving_node().unwrap_or(local_id);
-                let is_undelivered = member.id != serving_node && is_gateway_unserved(member.id, &peer, &self.peer_status(serving_node));
-                let (link_problems, mut blockers) = (connection_problems(member, &peer, local_id), persistent_problems(&peer));
+                let is_undelivered =
+                    member.id != serving_node && is_gateway_unserved(member.id, &peer, &self.peer_status(serving_node));
+                let (link_problems, mut blockers) =
+                    (connection_problems(member, &peer, local_id), persistent_problems(&peer));
                 let differing = self.differing_settings(member.id, serving_node);
                 let state = pb::NodeState {
                     unlike: differing,
                     no_clients: is_undelivered,
-                    ..node_state(member, groups_without_vote, &peer, [link_problems.clone(), blockers.clone()].concat(), &local_state)
+                    ..node_state(
+                        member,
+                        groups_without_vote,
+                        &peer,
+                        [link_problems.clone(), blockers.clone()].concat(),
+                        &local_state,
+                    )
                 };
                 // These are problems, but no reason to wait: the replicas of the node are complete, and it votes.
                 blockers.extend(foreign_address_problem(member, |id| self.peer_status(id).last_state, members.list()));
@@ -172,7 +216,8 @@ impl NodesService {
                 (state, known_features)
             })
             .collect();
-        let known_features = states.iter().map(|(_, known_features)| *known_features).min().unwrap_or(features::SINGLE_NODE_AUTO);
+        let known_features =
+            states.iter().map(|(_, known_features)| *known_features).min().unwrap_or(features::SINGLE_NODE_AUTO);
         let single_node_state = || pb::NodeState {
             id: local_id.0.into(),
             whole: true,
@@ -180,7 +225,11 @@ impl NodesService {
             version: env!("CARGO_PKG_VERSION").into(),
             ..Default::default()
         };
-        let nodes = if states.is_empty() { vec![single_node_state()] } else { states.into_iter().map(|(state, _)| state).collect() };
+        let nodes = if states.is_empty() {
+            vec![single_node_state()]
+        } else {
+            states.into_iter().map(|(state, _)| state).collect()
+        };
         let voter_ids: BTreeSet<u32> = voter_sets.iter().flatten().map(|id| id.0.into()).collect();
         health::assess(pb::NodesReply {
             node: local_id.0.into(),
@@ -240,7 +289,8 @@ impl Service for NodesService {
         let members = self.local.cluster_state.members();
         if let Some(unreachable) = first_unreachable(&members, |node| self.peer_status(node)) {
             let text = format!(
-                "node {} is away, and its program may be older: bring it back, or take it out with `wkctl nodes remove {0}`",
+                "node {} is away, and its program may be older: bring it back, or take it out with `wkctl nodes remove \
+                 {0}`",
                 unreachable.id
             );
             return Err(tonic::Status::failed_precondition(text));
@@ -248,7 +298,10 @@ impl Service for NodesService {
         let pb::NodesReply { features: previous, features_known, .. } = self.cluster_status();
         if previous < features_known {
             self.propose(Layout::raise_features_command(features_known)).await?;
-            tracing::info!(features = features_known, "new features are in use: older programs refuse these data from now on");
+            tracing::info!(
+                features = features_known,
+                "new features are in use: older programs refuse these data from now on"
+            );
         }
         Ok(Response::new(pb::UpgradeReply { before: previous, now: previous.max(features_known) }))
     }
@@ -257,10 +310,12 @@ impl Service for NodesService {
         let pb::DrainRequest { node: id, drained } = request.into_inner();
         let members = self.local.cluster_state.members();
         let member = find_member(&members, id)?;
-        if let Some(reason) =
-            failover_blocker(&members, |id| self.is_reachable(id)).filter(|_| drained && members.serving_node() == Some(member.id))
+        if let Some(reason) = failover_blocker(&members, |id| self.is_reachable(id))
+            .filter(|_| drained && members.serving_node() == Some(member.id))
         {
-            return Err(tonic::Status::failed_precondition(format!("node {id} serves, and no other one can now: {reason}")));
+            return Err(tonic::Status::failed_precondition(format!(
+                "node {id} serves, and no other one can now: {reason}"
+            )));
         }
         self.propose(MemberChange::Drain { node: member.id, drained }.encode()).await?;
         Ok(Response::new(pb::DrainReply {}))
@@ -270,7 +325,8 @@ impl Service for NodesService {
         let (id, members) = (request.into_inner().node, self.local.cluster_state.members());
         let member = find_member(&members, id)?;
         let (group_voters, is_reachable) = (self.group_voters(), |id| self.is_reachable(id));
-        let serving_refusal = || format!("node {id} serves: `wkctl nodes drain {id}` lets another one, then it can be taken out");
+        let serving_refusal =
+            || format!("node {id} serves: `wkctl nodes drain {id}` lets another one, then it can be taken out");
         let serving_refusal = || (members.serving_node() == Some(member.id)).then(serving_refusal);
         if let Some(reason) = quorum_blocker(&group_voters, is_reachable)
             .or_else(serving_refusal)
@@ -287,7 +343,8 @@ impl Service for NodesService {
 
     async fn watch(&self, request: Request<pb::TableRequest>) -> Result<Response<Self::WatchStream>, tonic::Status> {
         tracing::debug!(instance = request.get_ref().instance, "a process watches the table of other nodes");
-        let tables = WatchStream::new(self.remote_table.subscribe()).filter_map(|table| std::future::ready(table.map(Ok)));
+        let tables =
+            WatchStream::new(self.remote_table.subscribe()).filter_map(|table| std::future::ready(table.map(Ok)));
         Ok(Response::new(Box::pin(tables.take_until(self.stop_streams.clone().cancelled_owned()))))
     }
 
@@ -313,8 +370,8 @@ impl Service for NodesService {
                 node = id,
                 seconds = behind_ms / 1000,
                 instance,
-                "clients of a node are too far behind: they connect again, and read what they missed. If it comes again, give the node a faster line, or fewer \
-                 clients"
+                "clients of a node are too far behind: they connect again, and read what they missed. If it comes \
+                 again, give the node a faster line, or fewer clients"
             );
         }
         Ok(Response::new(pb::BehindReply {}))

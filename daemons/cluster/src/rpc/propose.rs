@@ -14,7 +14,9 @@ use super::Dispatcher;
 use crate::error::Refusal;
 use crate::metrics::RefusalReason;
 use crate::response::PendingResponse;
-use crate::shard::command::{Command, check_features, check_propose, decode_response, downgrade_to_features, frees_disk_space};
+use crate::shard::command::{
+    Command, check_features, check_propose, decode_response, downgrade_to_features, frees_disk_space,
+};
 use crate::shard::read::unacked_syncs;
 
 /// Commands of one shard, in order, with their group.
@@ -73,24 +75,29 @@ impl Dispatcher {
             let started = Instant::now();
             let callback = Box::new(move |outcome: Result<AppliedProposal, ProposeError>| {
                 this.metrics.slot_propose.record(started.elapsed(), outcome.is_ok());
-                let applied = outcome
-                    .map_err(Refusal::from)
-                    .and_then(|applied_proposal| decode_response(&applied_proposal.response).map(|_| applied_proposal.index));
+                let applied = outcome.map_err(Refusal::from).and_then(|applied_proposal| {
+                    decode_response(&applied_proposal.response).map(|_| applied_proposal.index)
+                });
                 pending_request.on_group_done(shard == first_shard, applied);
             });
             group.propose_with(command, callback);
         }
     }
 
-    /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at every start, so it must not
-    /// cost a log entry.
+    /// Whether the request is only an acknowledgement of offline commands that would change nothing. Apps send one at
+    /// every start, so it must not cost a log entry.
     fn is_noop_ack(&self, request: &pb::ProposeRequest) -> bool {
-        let [pb::Command { change: Some(pb::command::Change::Ack(ack)), .. }] = request.commands.as_slice() else { return false };
+        let [pb::Command { change: Some(pb::command::Change::Ack(ack)), .. }] = request.commands.as_slice() else {
+            return false;
+        };
         unacked_syncs(self.shards.db(), &ack.uid).is_ok_and(|syncs| syncs.is_noop_ack(ack.seq))
     }
 
     /// Splits the commands by shard, keeping their order. Also returns the shard of the first one.
-    fn split_by_shard(&self, mut request: pb::ProposeRequest) -> Result<(u16, BTreeMap<u16, ShardCommands<'_>>), Refusal> {
+    fn split_by_shard(
+        &self,
+        mut request: pb::ProposeRequest,
+    ) -> Result<(u16, BTreeMap<u16, ShardCommands<'_>>), Refusal> {
         let buckets = check_propose(&request)?;
         check_features(&request, &buckets, self.shards.features())?;
         downgrade_to_features(&mut request, self.shards.features());
@@ -104,7 +111,9 @@ impl Dispatcher {
         for (bucket, command) in buckets.iter().zip(request.commands) {
             match by_shard.entry(shard(bucket)) {
                 std::collections::btree_map::Entry::Occupied(mut entry) => entry.get_mut().1.push(command),
-                std::collections::btree_map::Entry::Vacant(entry) => drop(entry.insert((self.shards.slot_group(*bucket)?, vec![command]))),
+                std::collections::btree_map::Entry::Vacant(entry) => {
+                    entry.insert((self.shards.slot_group(*bucket)?, vec![command]));
+                }
             }
         }
         Ok((first_shard, by_shard))

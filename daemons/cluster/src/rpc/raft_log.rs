@@ -1,4 +1,5 @@
-//! Shows raft log entries to operators: which users and channels were changed, and how. Contents are left out, because they include tokens.
+//! Shows raft log entries to operators: which users and channels were changed, and how. Contents are left out, because
+//! they include tokens.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
@@ -45,7 +46,8 @@ fn describe_slot_command(command: &[u8]) -> (i64, &'static str, String) {
     match Command::decode(command) {
         Ok(Command { now_ms, request }) => {
             let visible = request.commands.iter().take(SHOWN_CHANGES_MAX);
-            let mut text: Vec<String> = visible.map(|command| format!("{} {}", change_name(command), command.routing_id)).collect();
+            let mut text: Vec<String> =
+                visible.map(|command| format!("{} {}", change_name(command), command.routing_id)).collect();
             if request.commands.len() > SHOWN_CHANGES_MAX {
                 text.push(format!("and {} more", request.commands.len() - SHOWN_CHANGES_MAX));
             }
@@ -89,6 +91,9 @@ mod tests {
         let command = Command { now_ms: 7, request: pb::ProposeRequest { commands } };
         let (at_ms, name, text) = describe_slot_command(&command.encode());
         assert_eq!((at_ms, name), (7, "rows"));
-        assert!(text.starts_with("put u0, put u1") && text.ends_with(", and 2 more") && !text.contains("secret"), "{text}");
+        assert!(
+            text.starts_with("put u0, put u1") && text.ends_with(", and 2 more") && !text.contains("secret"),
+            "{text}"
+        );
     }
 }

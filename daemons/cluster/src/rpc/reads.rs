@@ -21,13 +21,15 @@ pub(super) fn lookup(db: &DataDb, request: &pb::LookupRequest) -> Result<pb::Loo
     if request.queries.len() > QUERIES_MAX {
         return Err(Refusal::too_large("too many queries"));
     }
-    let respond =
-        |query| run_query(db, query).unwrap_or_else(|refusal| pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() });
+    let respond = |query| {
+        run_query(db, query)
+            .unwrap_or_else(|refusal| pb::Answer { error: Some(refusal.to_proto()), ..pb::Answer::default() })
+    };
     Ok(pb::LookupReply { answers: request.queries.iter().map(respond).collect() })
 }
 
-/// Whether a lookup reads the state of channel logs. This takes long for a user with many conversations, and must not delay the lookups that message
-/// delivery needs.
+/// Whether a lookup reads the state of channel logs. This takes long for a user with many conversations, and must not
+/// delay the lookups that message delivery needs.
 pub(super) fn has_head_query(request: &pb::LookupRequest) -> bool {
     request.queries.iter().any(|query| matches!(query.of, Some(pb::query::Of::Head(_))))
 }
@@ -47,11 +49,17 @@ pub(super) fn slow_read(db: &DataDb, op: Op) -> Result<ReplyResult, Refusal> {
 }
 
 /// Returns the read of a spool. `clocks_differ` is passed on to the caller, which decides about the expiry of rows.
-pub(super) fn spool_read(request: pb::SpoolRequest, clocks_differ: bool) -> impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> {
-    move |db| spool::read_oldest(db, &request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
+pub(super) fn spool_read(
+    request: pb::SpoolRequest,
+    clocks_differ: bool,
+) -> impl FnOnce(&DataDb) -> Result<ReplyResult, Refusal> {
+    move |db| {
+        spool::read_oldest(db, &request).map(|reply| ReplyResult::Spool(pb::SpoolReply { clocks_differ, ..reply }))
+    }
 }
 
-/// Runs a search, or lists the newest entries, unless the request has waited for too long. `received_at`: time of the request.
+/// Runs a search, or lists the newest entries, unless the request has waited for too long. `received_at`: time of the
+/// request.
 pub(super) fn search(db: &DataDb, age_cache: &AgeCache, op: &Op, received_at: Instant) -> Result<ReplyResult, Refusal> {
     if received_at.elapsed() > SEARCH_QUEUE_TIMEOUT {
         return Err(Refusal::overloaded("too many searches wait"));
@@ -77,7 +85,9 @@ fn run_query(db: &DataDb, query: &pb::Query) -> Result<pb::Answer, Refusal> {
             Ok(pb::Answer { message_id: row.last_message_id, claimed: row.claimed, ..number(row.last_seq) })
         }
         Of::Head(head) => Ok(pb::Answer { head: Some(channel_heads::read_head(db, head)?), ..pb::Answer::default() }),
-        Of::Conversation(key) => Ok(pb::Answer { conversation: metadata::conversation(db, key)?, ..pb::Answer::default() }),
+        Of::Conversation(key) => {
+            Ok(pb::Answer { conversation: metadata::conversation(db, key)?, ..pb::Answer::default() })
+        }
         Of::Stored(key) => {
             let (message_id, seq) = messages::find_stored(db, key)?;
             Ok(pb::Answer { number: seq, message_id, ..pb::Answer::default() })

@@ -1,4 +1,5 @@
-//! Format of a slot group's commands and answers in the raft log: version, kind, the leader's time, and a message of the gRPC contract.
+//! Format of a slot group's commands and answers in the raft log: version, kind, the leader's time, and a message of
+//! the gRPC contract.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -50,11 +51,14 @@ impl Command {
         if kind != KIND_PROPOSE {
             return Err(CommandError::Malformed);
         }
-        pb::ProposeRequest::decode(r.rest()).map(|request| Self { now_ms, request }).map_err(|_| CommandError::Malformed)
+        pb::ProposeRequest::decode(r.rest())
+            .map(|request| Self { now_ms, request })
+            .map_err(|_| CommandError::Malformed)
     }
 }
 
-/// Checks a request, and finds the bucket of each command. This check runs before the proposal, and again when the command is applied.
+/// Checks a request, and finds the bucket of each command. This check runs before the proposal, and again when the
+/// command is applied.
 ///
 /// # Errors
 /// The first problem that was found.
@@ -70,15 +74,17 @@ pub fn check_propose(request: &pb::ProposeRequest) -> Result<Vec<Bucket>, Refusa
     let mut pending_uids = 0;
     for command in &request.commands {
         let bucket = keys::bucket(&command.routing_id);
-        let count = if matches!(command.change, Some(pb::command::Change::Owe(_))) { &mut pending_uids } else { &mut members };
+        let count =
+            if matches!(command.change, Some(pb::command::Change::Owe(_))) { &mut pending_uids } else { &mut members };
         *count += check_command(command, bucket)?;
         buckets.push(bucket);
     }
     if members.max(pending_uids) > MEMBERS_MAX { Err(Refusal::too_large("too many members")) } else { Ok(buckets) }
 }
 
-/// Checks that a request uses only features that the cluster has enabled (`features`). Otherwise a node of an earlier release would refuse the
-/// unknown commands when it applies the log, and acknowledged changes would be lost. `buckets`: buckets of the request's commands.
+/// Checks that a request uses only features that the cluster has enabled (`features`). Otherwise a node of an earlier
+/// release would refuse the unknown commands when it applies the log, and acknowledged changes would be lost.
+/// `buckets`: buckets of the request's commands.
 ///
 /// # Errors
 /// The request needs a newer feature.
@@ -90,7 +96,8 @@ pub fn check_features(request: &pb::ProposeRequest, buckets: &[Bucket], features
     match features {
         ..=INITIAL => check_first_release(request, buckets),
         RETENTION.. => Ok(()),
-        _ => retention_error().map_or(Ok(()), |what| Err(Refusal::not_ready(format!("{what} 10 minutes after the upgrade")))),
+        _ => retention_error()
+            .map_or(Ok(()), |what| Err(Refusal::not_ready(format!("{what} 10 minutes after the upgrade")))),
     }
 }
 
@@ -99,16 +106,20 @@ fn needs_changes_feature(command: &pb::Command) -> bool {
     use pb::command::Change;
     let is_new = |how| matches!(how, pb::How::Enter | pb::How::Stay | pb::How::Suspend);
     match &command.change {
-        Some(Change::Add(change) | Change::Remove(change)) => change.list.as_ref().is_some_and(|key| key.list() == pb::List::OpenStreams),
+        Some(Change::Add(change) | Change::Remove(change)) => {
+            change.list.as_ref().is_some_and(|key| key.list() == pb::List::OpenStreams)
+        }
         Some(Change::Conversation(change)) => is_new(change.how()),
         Some(Change::Owe(update)) => is_new(update.how()),
-        Some(Change::Events(change)) => change.events.as_ref().is_some_and(|events| events.keys.len() > STREAM_KEYS_MAX),
+        Some(Change::Events(change)) => {
+            change.events.as_ref().is_some_and(|events| events.keys.len() > STREAM_KEYS_MAX)
+        }
         _ => false,
     }
 }
 
-/// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows. A private key of a
-/// stream stays private.
+/// Clears the optional fields that nodes below this feature level would drop, so that all replicas store the same rows.
+/// A private key of a stream stays private.
 pub fn downgrade_to_features(request: &mut pb::ProposeRequest, features: u32) {
     for command in request.commands.iter_mut().filter(|_| features < CHANGES) {
         if let Some(pb::command::Change::Events(pb::EventsChange { events: Some(events), .. })) = &mut command.change {
@@ -130,19 +141,24 @@ fn needs_retention_feature(command: &pb::Command) -> Option<&'static str> {
         Change::Put(pb::PutRow { key: Some(key), .. }) | Change::Delete(key) if key.table() == pb::Table::Retention => {
             Some("retention comes")
         }
-        Change::Add(change) | Change::Remove(change) if change.list.as_ref()?.list() == pb::List::Plugins => Some("users of plugins come"),
+        Change::Add(change) | Change::Remove(change) if change.list.as_ref()?.list() == pb::List::Plugins => {
+            Some("users of plugins come")
+        }
         _ => None,
     }
 }
 
 fn check_first_release(request: &pb::ProposeRequest, buckets: &[Bucket]) -> Result<(), Refusal> {
     use pb::command::Change;
-    let is_known_table = |key: Option<&pb::RowKey>| key.is_some_and(|key| !matches!(key.table(), pb::Table::Stream | pb::Table::Retention));
+    let is_known_table = |key: Option<&pb::RowKey>| {
+        key.is_some_and(|key| !matches!(key.table(), pb::Table::Stream | pb::Table::Retention))
+    };
     let is_supported = |command: &pb::Command| match &command.change {
         Some(Change::Put(put)) => is_known_table(put.key.as_ref()),
         Some(Change::Delete(key)) => is_known_table(Some(key)),
         change => {
-            matches!(change, Some(Change::Add(_) | Change::Remove(_) | Change::Clear(_))) && needs_retention_feature(command).is_none()
+            matches!(change, Some(Change::Add(_) | Change::Remove(_) | Change::Clear(_)))
+                && needs_retention_feature(command).is_none()
         }
     };
     if request.commands.len() > LEGACY_COMMANDS_MAX {
@@ -169,12 +185,21 @@ pub fn frees_disk_space(command: &pb::Command) -> bool {
 /// Checks a command, and returns the number of members in it.
 fn check_command(command: &pb::Command, bucket: Bucket) -> Result<usize, Refusal> {
     use pb::command::Change;
-    let check_bucket =
-        |id: &str| if keys::bucket(id) == bucket { Ok(()) } else { Err(Refusal::rejected("row does not belong to the routing id")) };
+    let check_bucket = |id: &str| {
+        if keys::bucket(id) == bucket {
+            Ok(())
+        } else {
+            Err(Refusal::rejected("row does not belong to the routing id"))
+        }
+    };
     let check_list = |key: Option<&pb::ListKey>| {
         let key = key.ok_or_else(|| Refusal::rejected("change has no list"))?;
         let list_keys = keys::ListKeys::new(key)?;
-        if list_keys.bucket() == bucket { Ok(list_keys) } else { Err(Refusal::rejected("list does not belong to the routing id")) }
+        if list_keys.bucket() == bucket {
+            Ok(list_keys)
+        } else {
+            Err(Refusal::rejected("list does not belong to the routing id"))
+        }
     };
     match command.change.as_ref().ok_or_else(|| Refusal::rejected("command has no change"))? {
         Change::Put(put) => {
@@ -247,7 +272,9 @@ fn check_sync(sync: &pb::Offer) -> Result<(), Refusal> {
     if sync.channels.is_empty() || sync.channels.len() > SYNC_CHANNELS_MAX {
         return Err(Refusal::rejected("an offer has 1 to 1000 channels"));
     }
-    sync.channels.iter().try_for_each(|position| keys::conversation(&sync.uid, require_channel(position.channel.as_ref())?).map(drop))
+    sync.channels
+        .iter()
+        .try_for_each(|position| keys::conversation(&sync.uid, require_channel(position.channel.as_ref())?).map(drop))
 }
 
 /// Encodes the answer of an applied change, with its result.
@@ -287,7 +314,10 @@ mod tests {
     use super::*;
 
     fn add(routing_id: &str, channel: &str, member: &str) -> pb::Command {
-        let list = pb::ListKey { list: pb::List::Deny.into(), channel: Some(pb::ChannelRef { id: channel.into(), r#type: 2 }) };
+        let list = pb::ListKey {
+            list: pb::List::Deny.into(),
+            channel: Some(pb::ChannelRef { id: channel.into(), r#type: 2 }),
+        };
         let change = pb::ListChange { list: Some(list), members: vec![member.into()] };
         pb::Command { routing_id: routing_id.into(), change: Some(pb::command::Change::Add(change)) }
     }
@@ -296,8 +326,16 @@ mod tests {
     fn private_key_stays_private_at_every_feature_level() {
         let request = |private, visibility: &str| {
             let keys = vec![pb::EventKey { private, visibility: visibility.into(), ..pb::EventKey::default() }];
-            let change = pb::EventsChange { events: Some(pb::Events { keys, ..pb::Events::default() }), ..pb::EventsChange::default() };
-            pb::ProposeRequest { commands: vec![pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(change)) }] }
+            let change = pb::EventsChange {
+                events: Some(pb::Events { keys, ..pb::Events::default() }),
+                ..pb::EventsChange::default()
+            };
+            pb::ProposeRequest {
+                commands: vec![pb::Command {
+                    routing_id: "g".into(),
+                    change: Some(pb::command::Change::Events(change)),
+                }],
+            }
         };
         for (features, expected) in [(CHANGES - 1, request(false, "private")), (CHANGES, request(true, ""))] {
             let mut downgraded = request(true, "");
@@ -349,7 +387,10 @@ mod tests {
         let binding = wk_proto::Binding { uid: "bot".into(), plugin_no: "wk.plugin.x".into() };
         let bind = pb::ProposeRequest { commands: vec![binding.to_command(true)] };
         let buckets = check_propose(&bind).unwrap();
-        assert_eq!([1, 2, 3, 4].map(|features| check_features(&bind, &buckets, features).is_ok()), [false, false, true, true]);
+        assert_eq!(
+            [1, 2, 3, 4].map(|features| check_features(&bind, &buckets, features).is_ok()),
+            [false, false, true, true]
+        );
         let many = vec![add("g", "g", "u"); LEGACY_COMMANDS_MAX + 1];
         assert!(check(many.clone()).is_ok() && first_release(many).is_err());
     }
@@ -364,7 +405,8 @@ mod tests {
         assert!(check(vec![add("g", "g", &"u".repeat(600))]).is_err());
         assert!(check(vec![pb::Command { routing_id: "g".into(), change: None }]).is_err());
         assert!(
-            check(vec![sync_command("ann", vec![])]).is_err() && check(vec![sync_command("ann", vec![pb::Position::default()])]).is_err()
+            check(vec![sync_command("ann", vec![])]).is_err()
+                && check(vec![sync_command("ann", vec![pb::Position::default()])]).is_err()
         );
     }
 }

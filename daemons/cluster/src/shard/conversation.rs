@@ -1,6 +1,7 @@
 //! Conversations of users: format of their rows, and the effect of a change on a row.
 //!
-//! Positions are merged by maximum, so position changes may arrive in any order, and more than once. Only joining and leaving reset a position.
+//! Positions are merged by maximum, so position changes may arrive in any order, and more than once. Only joining and
+//! leaving reset a position.
 
 use bytes::BytesMut;
 use wk_link::codec::Body;
@@ -14,7 +15,8 @@ const CHAT_FLAG: u8 = Kinds::Chat as u8;
 const COMMANDS_FLAG: u8 = Kinds::Commands as u8;
 
 const VERSION: u8 = 1;
-/// Version of rows with [`ConversationRow::receipt_seq`] and [`ConversationRow::joined_seq`]. Used only if version 1 cannot hold the row.
+/// Version of rows with [`ConversationRow::receipt_seq`] and [`ConversationRow::joined_seq`]. Used only if version 1
+/// cannot hold the row.
 const RECEIPTS_VERSION: u8 = 2;
 
 /// Value of a conversation's row.
@@ -22,7 +24,8 @@ const RECEIPTS_VERSION: u8 = 2;
 pub struct ConversationRow {
     /// Flags of [`Kinds`].
     pub kinds: u8,
-    /// Sequence number up to which messages do not count as unread. It also moves when the user is added to the channel.
+    /// Sequence number up to which messages do not count as unread. It also moves when the user is added to the
+    /// channel.
     pub read_seq: u32,
     /// Sequence number that the user has reported as read, for read receipts.
     pub receipt_seq: u32,
@@ -53,10 +56,21 @@ impl ConversationRow {
     pub fn decode(value: &[u8]) -> Result<Self, StoreError> {
         let has_receipts = value.first() == Some(&RECEIPTS_VERSION);
         decode_version(value, if has_receipts { RECEIPTS_VERSION } else { VERSION }, "conversation row", |r| {
-            let (kinds, read_seq, deleted_seq, command_seq) = (r.u8("kinds")?, r.u32("read")?, r.u32("deleted")?, r.u32("commands")?);
+            let (kinds, read_seq, deleted_seq, command_seq) =
+                (r.u8("kinds")?, r.u32("read")?, r.u32("deleted")?, r.u32("commands")?);
             let (created_at_ms, updated_at_ms) = (r.i64("created_at_ms")?, r.i64("updated_at_ms")?);
-            let (receipt_seq, joined_seq) = if has_receipts { (r.u32("seen")?, r.u32("joined")?) } else { (read_seq, 0) };
-            Ok(Self { kinds, read_seq, receipt_seq, joined_seq, deleted_seq, command_seq, created_at_ms, updated_at_ms })
+            let (receipt_seq, joined_seq) =
+                if has_receipts { (r.u32("seen")?, r.u32("joined")?) } else { (read_seq, 0) };
+            Ok(Self {
+                kinds,
+                read_seq,
+                receipt_seq,
+                joined_seq,
+                deleted_seq,
+                command_seq,
+                created_at_ms,
+                updated_at_ms,
+            })
         })
     }
 
@@ -87,7 +101,11 @@ impl ConversationRow {
 }
 
 /// Applies a change to a row. `None`: there is no row afterwards.
-pub fn apply_change(old: Option<ConversationRow>, change: &pb::ConversationChange, now_ms: i64) -> Option<ConversationRow> {
+pub fn apply_change(
+    old: Option<ConversationRow>,
+    change: &pb::ConversationChange,
+    now_ms: i64,
+) -> Option<ConversationRow> {
     let mode = change.how();
     if mode == How::Leave {
         return remove_kinds(old?, change.kinds(), now_ms);
@@ -104,7 +122,8 @@ pub fn apply_change(old: Option<ConversationRow>, change: &pb::ConversationChang
     if old.is_none() && mode == How::IfPresent {
         return None;
     }
-    let before = old.unwrap_or(ConversationRow { created_at_ms: now_ms, updated_at_ms: now_ms, ..ConversationRow::default() });
+    let before =
+        old.unwrap_or(ConversationRow { created_at_ms: now_ms, updated_at_ms: now_ms, ..ConversationRow::default() });
     let requested = u8::try_from(change.kinds).unwrap_or(0) & (CHAT_FLAG | COMMANDS_FLAG);
     let (missing, mut row) = (requested & !before.kinds, before);
     row.kinds |= requested;
@@ -114,7 +133,8 @@ pub fn apply_change(old: Option<ConversationRow>, change: &pb::ConversationChang
     if !only_missing || missing & CHAT_FLAG != 0 {
         let read_seq = change.read.unwrap_or(0);
         row.read_seq = row.read_seq.max(read_seq);
-        row.deleted_seq = if is_new_member || mode == How::Join { 0 } else { row.deleted_seq.max(change.deleted.unwrap_or(0)) };
+        row.deleted_seq =
+            if is_new_member || mode == How::Join { 0 } else { row.deleted_seq.max(change.deleted.unwrap_or(0)) };
         if is_new_member {
             row.joined_seq = read_seq;
         } else if mode != How::Stay {
@@ -133,10 +153,18 @@ pub fn apply_change(old: Option<ConversationRow>, change: &pb::ConversationChang
 /// Removes some kinds from a row. `None`: no kind is left.
 fn remove_kinds(row: ConversationRow, kinds: Kinds, updated_at_ms: i64) -> Option<ConversationRow> {
     match kinds {
-        Kinds::Chat if row.kinds & COMMANDS_FLAG != 0 => {
-            Some(ConversationRow { kinds: COMMANDS_FLAG, read_seq: 0, receipt_seq: 0, joined_seq: 0, deleted_seq: 0, updated_at_ms, ..row })
+        Kinds::Chat if row.kinds & COMMANDS_FLAG != 0 => Some(ConversationRow {
+            kinds: COMMANDS_FLAG,
+            read_seq: 0,
+            receipt_seq: 0,
+            joined_seq: 0,
+            deleted_seq: 0,
+            updated_at_ms,
+            ..row
+        }),
+        Kinds::Commands if row.kinds & CHAT_FLAG != 0 => {
+            Some(ConversationRow { kinds: CHAT_FLAG, command_seq: 0, updated_at_ms, ..row })
         }
-        Kinds::Commands if row.kinds & CHAT_FLAG != 0 => Some(ConversationRow { kinds: CHAT_FLAG, command_seq: 0, updated_at_ms, ..row }),
         _ => None,
     }
 }
@@ -180,7 +208,11 @@ mod tests {
         assert_eq!(positions(row), Some((3, 7, 8, 3)));
         assert_eq!(apply_change(row, &change(How::IfMissing, Kinds::Both, 99, 99, 99), 12), row, "nothing is missing");
         let rejoined = apply_change(row, &change(How::Join, Kinds::Both, 9, 0, 50), 12);
-        assert_eq!(positions(rejoined), Some((3, 9, 0, 3)), "a join keeps the position of commands, and resets `deleted`");
+        assert_eq!(
+            positions(rejoined),
+            Some((3, 9, 0, 3)),
+            "a join keeps the position of commands, and resets `deleted`"
+        );
         assert_eq!(apply_change(row, &change(How::Leave, Kinds::Unspecified, 0, 0, 0), 13), None);
         assert_eq!(apply_change(None, &change(How::IfPresent, Kinds::Chat, 9, 0, 0), 13), None);
         let denied = apply_change(row, &change(How::Leave, Kinds::Chat, 0, 0, 0), 13);
@@ -214,7 +246,9 @@ mod tests {
 
     #[test]
     fn rejoin_keeps_receipts_and_deleted_history() {
-        let positions = |row: Option<ConversationRow>| row.map(|row| (row.read_seq, row.receipt_seq, row.joined_seq, row.deleted_seq));
+        let positions = |row: Option<ConversationRow>| {
+            row.map(|row| (row.read_seq, row.receipt_seq, row.joined_seq, row.deleted_seq))
+        };
         let after_enter = apply_change(None, &change(How::Enter, Kinds::Both, 7, 0, 3), 10);
         assert_eq!(positions(after_enter), Some((7, 0, 7, 0)));
         let after_read = apply_change(after_enter, &change(How::Change, Kinds::Chat, 8, 7, 0), 11);
@@ -224,7 +258,10 @@ mod tests {
         assert!(suspended.is_some_and(|row| !row.is_chat()));
         let resumed = apply_change(suspended, &change(How::IfMissing, Kinds::Both, 0, 0, 0), 14);
         assert_eq!(positions(resumed), Some((0, 8, 7, 7)));
-        assert_eq!(positions(apply_change(resumed, &change(How::Enter, Kinds::Both, 30, 0, 0), 15)), Some((30, 8, 30, 0)));
+        assert_eq!(
+            positions(apply_change(resumed, &change(How::Enter, Kinds::Both, 30, 0, 0), 15)),
+            Some((30, 8, 30, 0))
+        );
     }
 
     #[test]

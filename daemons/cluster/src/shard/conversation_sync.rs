@@ -1,5 +1,6 @@
-//! Finds the conversations of a user that have new messages or commands (`docs/protocol/semantics.md` §7.2). The conversations are compared
-//! with their channels in this daemon, so if nothing has changed, the response is only a few bytes.
+//! Finds the conversations of a user that have new messages or commands (`docs/protocol/semantics.md` §7.2). The
+//! conversations are compared with their channels in this daemon, so if nothing has changed, the response is only a few
+//! bytes.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Kinds;
@@ -61,7 +62,8 @@ pub fn changed_conversations(
     for chunk in candidates.chunks(READ_BATCH_ROWS) {
         let keys: Vec<&[u8]> = chunk.iter().map(|candidate| &candidate.channel_key[..]).collect();
         let versions: Vec<u32> = keys.iter().map(|key| db.channel_version(key)).collect();
-        for ((Candidate { channel_key, row, after_seq }, version), value) in chunk.iter().zip(versions).zip(db.multi_get(Cf::Chan, &keys)?)
+        for ((Candidate { channel_key, row, after_seq }, version), value) in
+            chunk.iter().zip(versions).zip(db.multi_get(Cf::Chan, &keys)?)
         {
             let channel = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
             last_seq_cache.put(channel_key, version, seq_u32(channel.last_seq));
@@ -97,7 +99,8 @@ pub fn changed_conversations(
     Ok(reply)
 }
 
-/// Conversations that may have changed. Also returns whether the user has more conversations than requested, which only matters if one of them has changed.
+/// Conversations that may have changed. Also returns whether the user has more conversations than requested, which only
+/// matters if one of them has changed.
 fn find_candidates(
     db: &DataDb,
     last_seq_cache: &LastSeqCache,
@@ -118,8 +121,12 @@ fn find_candidates(
         }
     };
     db.scan(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, value| {
-        let decode =
-            || Ok::<_, StoreError>((decode_channel(key.get(prefix.len()..).unwrap_or_default())?, ConversationRow::decode(value)?));
+        let decode = || {
+            Ok::<_, StoreError>((
+                decode_channel(key.get(prefix.len()..).unwrap_or_default())?,
+                ConversationRow::decode(value)?,
+            ))
+        };
         let ((kind, id), row) = match decode() {
             Ok(decode) => decode,
             Err(error) => {

@@ -1,5 +1,6 @@
-//! Dead letters: events that an endpoint did not accept. The key of a row consists of endpoint, time and number. Each endpoint has a counter row with
-//! the number and total size of its dead letters. When either exceeds its limit, the oldest dead letters are removed.
+//! Dead letters: events that an endpoint did not accept. The key of a row consists of endpoint, time and number. Each
+//! endpoint has a counter row with the number and total size of its dead letters. When either exceeds its limit, the
+//! oldest dead letters are removed.
 
 use bytes::{BufMut, BytesMut};
 use prost::Message;
@@ -12,7 +13,9 @@ use super::keys::{TABLE_COUNTS, bucket};
 use super::overlay::Overlay;
 use super::state_machine::ApplyError;
 use crate::error::Refusal;
-use crate::limits::{CONSUMER_NAME_BYTES_MAX, DEAD_LETTER_BYTES_MAX, DEAD_LETTERS_MAX, RESPONSE_BYTES_MAX, SPOOL_ROW_BYTES_MAX};
+use crate::limits::{
+    CONSUMER_NAME_BYTES_MAX, DEAD_LETTER_BYTES_MAX, DEAD_LETTERS_MAX, RESPONSE_BYTES_MAX, SPOOL_ROW_BYTES_MAX,
+};
 
 const TABLE: u8 = 0x26;
 const VERSION: u8 = 1;
@@ -108,7 +111,11 @@ pub fn check(dead_letter: &pb::DeadLetter) -> Result<&str, Refusal> {
     if dead_letter.what.is_none() {
         return Err(Refusal::rejected("letter has no content"));
     }
-    if dead_letter.encoded_len() > SPOOL_ROW_BYTES_MAX { Err(Refusal::too_large("letter is too large")) } else { Ok(&dead_key.endpoint) }
+    if dead_letter.encoded_len() > SPOOL_ROW_BYTES_MAX {
+        Err(Refusal::too_large("letter is too large"))
+    } else {
+        Ok(&dead_key.endpoint)
+    }
 }
 
 /// Stores a dead letter. Above the limits the oldest ones are removed.
@@ -201,7 +208,8 @@ mod tests {
 
     fn read_numbers(db: &DataDb, after: Option<pb::DeadKey>, limit: u32) -> (Vec<u64>, bool, u64) {
         let reply = read(db, &pb::DeadRequest { endpoint: "crm".into(), after, limit }).expect("an answer");
-        let numbers = reply.letters.iter().filter_map(|dead_letter| dead_letter.key.as_ref()).map(|key| key.number).collect();
+        let numbers =
+            reply.letters.iter().filter_map(|dead_letter| dead_letter.key.as_ref()).map(|key| key.number).collect();
         (numbers, reply.more, reply.count)
     }
 
@@ -217,8 +225,15 @@ mod tests {
         };
         let row_key = key(first.key.as_ref().expect("a key")).expect("a key");
         let usage = Usage { count: 2, bytes: 300 };
-        let rows = [&row_key, &counter_key("crm"), &encode(&first), &encode(&second), &encode(&third), &usage.encode().to_vec()]
-            .map(|row| hex(row));
+        let rows = [
+            &row_key,
+            &counter_key("crm"),
+            &encode(&first),
+            &encode(&second),
+            &encode(&third),
+            &usage.encode().to_vec(),
+        ]
+        .map(|row| hex(row));
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/dead.hex").lines().collect();
         assert_eq!(rows.iter().map(String::as_str).collect::<Vec<_>>(), golden);
         assert_eq!(decode("crm", &row_key, &encode(&third)).expect("own row"), third);
@@ -236,7 +251,10 @@ mod tests {
         }
         db.write(overlay.batch()).expect("written");
         overlay.reset();
-        assert_eq!((read_numbers(&db, None, 2), read_numbers(&db, None, 0)), ((vec![9, 0], true, 3), (vec![], true, 3)));
+        assert_eq!(
+            (read_numbers(&db, None, 2), read_numbers(&db, None, 0)),
+            ((vec![9, 0], true, 3), (vec![], true, 3))
+        );
         let after = pb::DeadKey { endpoint: String::new(), time_ms: 1, number: 9 };
         assert_eq!(read_numbers(&db, Some(after), 9), (vec![0, 1], false, 3));
         for number in 0..DEAD_LETTERS_MAX {
@@ -250,6 +268,9 @@ mod tests {
             assert!(remove(&mut overlay, &db, &dead_letter(3, number, 0).key.unwrap_or_default()).is_ok());
         }
         db.write(overlay.batch()).expect("written");
-        assert_eq!((read_numbers(&db, None, 1), db.get(Cf::Meta, counter_key("crm")).expect("read")), ((vec![], false, 0), None));
+        assert_eq!(
+            (read_numbers(&db, None, 1), db.get(Cf::Meta, counter_key("crm")).expect("read")),
+            ((vec![], false, 0), None)
+        );
     }
 }

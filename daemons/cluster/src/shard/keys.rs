@@ -1,4 +1,5 @@
-//! Keys of the `meta` rows. This module builds the primary key, and `wk_store::keys::meta` adds bucket and table. Golden vectors: `testdata/rows/v1`.
+//! Keys of the `meta` rows. This module builds the primary key, and `wk_store::keys::meta` adds bucket and table.
+//! Golden vectors: `testdata/rows/v1`.
 
 use wk_proto::cluster::v1 as pb;
 use wk_store::ListKind;
@@ -13,8 +14,8 @@ use crate::limits::CHANNEL_ID_BYTES_MAX;
 
 /// Table of counters. The numbers of the row tables are those of `pb::Table`: 1..=15, and 0x22 for streams.
 pub(super) const TABLE_COUNTS: u8 = 0x30;
-/// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The tables are 0x11..=0x14, and
-/// 0x27 for users of plugins.
+/// Offset for the tables of lists: the table number of a list is this value plus the list's number in the protocol. The
+/// tables are 0x11..=0x14, and 0x27 for users of plugins.
 const TABLE_LISTS: u8 = 0x10;
 /// Conversations of a user. Key: uid, channel type, channel id.
 const TABLE_CONVERSATIONS: u8 = 0x20;
@@ -58,12 +59,13 @@ pub fn table_of(list: ListKind) -> Option<pb::Table> {
     }
 }
 
-/// Returns the [`ListKind`] to which the row with this key always belongs, and the bucket of the key. The result is never [`ListKind::Restricted`], because a
-/// row belongs to that list only while it has a ban or mute.
+/// Returns the [`ListKind`] to which the row with this key always belongs, and the bucket of the key. The result is
+/// never [`ListKind::Restricted`], because a row belongs to that list only while it has a ban or mute.
 pub fn list_of_key(key: &[u8]) -> Option<(ListKind, Bucket)> {
     let (bucket, table, _) = meta_decode(key)?;
     let contains_table = |list: &ListKind| {
-        *list != ListKind::Restricted && table_of(*list).is_some_and(|list_table| i32::from(list_table) == i32::from(table))
+        *list != ListKind::Restricted
+            && table_of(*list).is_some_and(|list_table| i32::from(list_table) == i32::from(table))
     };
     Some((ListKind::ALL.into_iter().find(contains_table)?, bucket))
 }

@@ -1,5 +1,5 @@
-//! Rows of the current batch. Reads look here first, to see the changes of earlier entries in the batch. So results do not depend on how the log is
-//! divided into batches.
+//! Rows of the current batch. Reads look here first, to see the changes of earlier entries in the batch. So results do
+//! not depend on how the log is divided into batches.
 
 use std::collections::HashMap;
 
@@ -44,7 +44,8 @@ impl Overlay {
 
     /// Keys of the rows in `from..to`, in ascending order.
     pub(super) fn keys(&self, db: &DataDb, from: &[u8], to: &[u8]) -> Result<Vec<Vec<u8>>, StoreError> {
-        let staged = self.rows.iter().filter(|(key, row)| row.is_some() && from <= key.as_slice() && key.as_slice() < to);
+        let staged =
+            self.rows.iter().filter(|(key, row)| row.is_some() && from <= key.as_slice() && key.as_slice() < to);
         let mut keys: Vec<Vec<u8>> = staged.map(|(key, _)| key.clone()).collect();
         db.scan(Cf::Meta, from, to, Direction::Forward, |key, _| {
             if !self.rows.contains_key(key) && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix)) {
@@ -64,7 +65,8 @@ impl Overlay {
             if first.as_ref().is_some_and(|(staged, _)| staged.as_slice() <= key) {
                 return false;
             }
-            let is_visible = !self.rows.contains_key(key) && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix));
+            let is_visible =
+                !self.rows.contains_key(key) && !self.cleared_prefixes.iter().any(|prefix| key.starts_with(prefix));
             if is_visible {
                 first = Some((key.to_vec(), Bytes::copy_from_slice(value)));
             }
@@ -91,8 +93,8 @@ impl Overlay {
         }
     }
 
-    /// Removes every row whose key begins with `prefix`. A few rows are removed individually, because each range tombstone in memory slows down all
-    /// reads.
+    /// Removes every row whose key begins with `prefix`. A few rows are removed individually, because each range
+    /// tombstone in memory slows down all reads.
     pub(super) fn delete_prefix(&mut self, db: &DataDb, prefix: Vec<u8>) -> Result<(), StoreError> {
         let end = keys::prefix_end(&prefix);
         let stored = db.range(Cf::Meta, &prefix, &end, Direction::Forward, POINT_DELETES_MAX + 1)?;

@@ -35,7 +35,8 @@ pub fn scan_members(db: &DataDb, request: &pb::ScanRequest) -> Result<pb::ScanRe
     let limit = check_limit(request.limit)?;
     let list_keys = ListKeys::new(list)?;
     let prefix = list_keys.members_prefix();
-    let from = if request.after.is_empty() { prefix.clone() } else { key_after([&prefix, request.after.as_bytes()].concat()) };
+    let from =
+        if request.after.is_empty() { prefix.clone() } else { key_after([&prefix, request.after.as_bytes()].concat()) };
     let (mut reply, mut outcome) = (pb::ScanReply::default(), Ok(()));
     db.scan(Cf::Meta, &from, &store_keys::prefix_end(&prefix), Direction::Forward, |key, value| {
         if reply.members.len() == limit {
@@ -121,9 +122,14 @@ pub fn pending_updates(db: &DataDb, request: &pb::OwedRequest) -> Result<pb::Owe
             if reply.more {
                 return false;
             }
-            let index = key.last_chunk().map(|index| u64::from_be_bytes(*index)).ok_or(StoreError::Malformed { what: "owed key" });
+            let index = key
+                .last_chunk()
+                .map(|index| u64::from_be_bytes(*index))
+                .ok_or(StoreError::Malformed { what: "owed key" });
             match index.and_then(|index| Ok((index, decode_pending_updates(value)?))) {
-                Ok((index, updates)) => reply.owed.extend(updates.into_iter().map(|update| pb::Owed { index, owe: Some(update) })),
+                Ok((index, updates)) => {
+                    reply.owed.extend(updates.into_iter().map(|update| pb::Owed { index, owe: Some(update) }))
+                }
                 Err(error) => outcome = Err(error),
             }
             outcome.is_ok()

@@ -1,7 +1,8 @@
 //! Counts who has read a message (`docs/protocol/semantics.md` §7.3).
 //!
-//! No readers are stored for single messages: each member has one read position in the channel. The positions of all members are read together, and
-//! those of a large group are cached for some seconds. So many requests for the group cost about as much as one.
+//! No readers are stored for single messages: each member has one read position in the channel. The positions of all
+//! members are read together, and those of a large group are cached for some seconds. So many requests for the group
+//! cost about as much as one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,14 +27,16 @@ use crate::limits::{
     READ_COUNT_MESSAGES_MAX, ROWS_MAX,
 };
 
-/// Member of a channel. Only the hash of the uid is stored, because the cache may hold the members of many large groups.
+/// Member of a channel. Only the hash of the uid is stored, because the cache may hold the members of many large
+/// groups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct MemberPosition {
     /// [`hash_uid`] of the uid.
     uid_hash: u64,
     /// Time at which the member was added. 0: always a member. Unit: s since 1970.
     added_s: u32,
-    /// See [`ConversationRow::joined_seq`]. Where it is not known, only `added_s` tells which messages are older than the membership.
+    /// See [`ConversationRow::joined_seq`]. Where it is not known, only `added_s` tells which messages are older than
+    /// the membership.
     joined_seq: u32,
     /// Newest sequence number that the member has read or written.
     read_seq: u32,
@@ -56,24 +59,36 @@ impl ReadPositionCache {
     ///
     /// # Errors
     /// [`Refusal`]: too many messages, an invalid channel, or a read has failed.
-    pub fn count_readers(&self, db: &DataDb, request: &pb::ReadersRequest, now: Instant) -> Result<pb::ReadersReply, Refusal> {
+    pub fn count_readers(
+        &self,
+        db: &DataDb,
+        request: &pb::ReadersRequest,
+        now: Instant,
+    ) -> Result<pb::ReadersReply, Refusal> {
         if request.message_seqs.len() > READ_COUNT_MESSAGES_MAX {
             return Err(Refusal::too_large("too many messages"));
         }
         let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
-        let (bucket, Some(channel_row)) = read_channel_row(db, channel)? else { return Ok(pb::ReadersReply::default()) };
-        let (members, excluded_hash) = (self.cached_members(db, channel, bucket, &channel_row, now)?, hash_uid(&request.without));
+        let (bucket, Some(channel_row)) = read_channel_row(db, channel)? else {
+            return Ok(pb::ReadersReply::default());
+        };
+        let (members, excluded_hash) =
+            (self.cached_members(db, channel, bucket, &channel_row, now)?, hash_uid(&request.without));
         let mut reply = pb::ReadersReply::default();
         for seq in request.message_seqs.iter().copied().filter(|seq| u64::from(*seq) >= channel_row.first_seq) {
-            let Some(row) = db.get(Cf::Msg, store_keys::msg(bucket, ChannelNumber(channel_row.channel_number), seq.into()))? else {
+            let Some(row) =
+                db.get(Cf::Msg, store_keys::msg(bucket, ChannelNumber(channel_row.channel_number), seq.into()))?
+            else {
                 continue;
             };
             let (sent_at_s, _) = decode_row(&row).map_err(|_| StoreError::Malformed { what: "message row" })?;
-            let was_member =
-                |member_position: &MemberPosition| member_position.joined_seq < seq && i64::from(member_position.added_s) <= sent_at_s;
+            let was_member = |member_position: &MemberPosition| {
+                member_position.joined_seq < seq && i64::from(member_position.added_s) <= sent_at_s
+            };
             let (mut read_count, mut unread_count) = (0, 0);
-            for member_position in
-                members.iter().filter(|member_position| was_member(member_position) && member_position.uid_hash != excluded_hash)
+            for member_position in members
+                .iter()
+                .filter(|member_position| was_member(member_position) && member_position.uid_hash != excluded_hash)
             {
                 if member_position.read_seq >= seq {
                     read_count += 1;
@@ -102,13 +117,15 @@ impl ReadPositionCache {
         if members.len() < POSITIONS_MEMBERS_MIN {
             return Ok(members);
         }
-        let expires_at = now + (started.elapsed() * POSITIONS_TTL_FACTOR).clamp(POSITIONS_TTL_RANGE.0, POSITIONS_TTL_RANGE.1);
+        let expires_at =
+            now + (started.elapsed() * POSITIONS_TTL_FACTOR).clamp(POSITIONS_TTL_RANGE.0, POSITIONS_TTL_RANGE.1);
         let mut cache = self.0.lock();
         cache.retain(|entry| entry.channel != *channel && now < entry.expires_at);
         cache.push_back(CacheEntry { channel: channel.clone(), expires_at, members: Arc::clone(&members) });
         // The cost of reading a channel again grows with its members.
-        if let Some(smallest) =
-            (0..cache.len()).min_by_key(|index| cache[*index].members.len()).filter(|_| cache.len() > POSITIONS_CHANNELS_MAX)
+        if let Some(smallest) = (0..cache.len())
+            .min_by_key(|index| cache[*index].members.len())
+            .filter(|_| cache.len() > POSITIONS_CHANNELS_MAX)
         {
             cache.remove(smallest);
         }
@@ -120,7 +137,12 @@ impl ReadPositionCache {
 }
 
 /// Members who have a conversation with the channel, sorted by the hashes of their uids.
-fn load_members(db: &DataDb, channel: &pb::ChannelRef, bucket: Bucket, channel_row: &ChannelRow) -> Result<Vec<MemberPosition>, Refusal> {
+fn load_members(
+    db: &DataDb,
+    channel: &pb::ChannelRef,
+    bucket: Bucket,
+    channel_row: &ChannelRow,
+) -> Result<Vec<MemberPosition>, Refusal> {
     let mut members = Vec::new();
     let implicit_members: Vec<&str> = match recipients(ChannelType(channel_type(channel)?), &channel.id) {
         Recipients::Fixed(uids) => uids,
@@ -141,7 +163,8 @@ fn load_members(db: &DataDb, channel: &pb::ChannelRef, bucket: Bucket, channel_r
     let implicit_members: Vec<_> =
         implicit_members.into_iter().map(|uid| pb::Member { uid: uid.to_owned(), ..pb::Member::default() }).collect();
     add_with_conversation(db, channel, &implicit_members, &mut members)?;
-    // A visitor may also be in the member list. Of such duplicates, keep the entry with `added_s == 0`, which sorts first.
+    // A visitor may also be in the member list. Of such duplicates, keep the entry with `added_s == 0`, which sorts
+    // first.
     members.sort_unstable_by_key(|member| (member.uid_hash, member.added_s));
     members.dedup_by_key(|member| member.uid_hash);
     apply_sent_seqs(db, bucket, channel_row, &mut members)?;
@@ -176,8 +199,14 @@ fn add_with_conversation(
     Ok(())
 }
 
-/// Raises each member's read position to the member's own newest message, because writers have read the messages before it.
-fn apply_sent_seqs(db: &DataDb, bucket: Bucket, channel_row: &ChannelRow, members: &mut [MemberPosition]) -> Result<(), StoreError> {
+/// Raises each member's read position to the member's own newest message, because writers have read the messages before
+/// it.
+fn apply_sent_seqs(
+    db: &DataDb,
+    bucket: Bucket,
+    channel_row: &ChannelRow,
+    members: &mut [MemberPosition],
+) -> Result<(), StoreError> {
     let mut advance = |uid_hash: u64, seq: u32| {
         let index = members.binary_search_by_key(&uid_hash, |member_position| member_position.uid_hash).ok();
         if let Some(member_position) = index.and_then(|index| members.get_mut(index)) {
@@ -189,7 +218,8 @@ fn apply_sent_seqs(db: &DataDb, bucket: Bucket, channel_row: &ChannelRow, member
     if !senders.is_full() {
         return Ok(());
     }
-    let (first_key_of, mut outcome) = (|channel_number| store_keys::idx_sender_seq(bucket, ChannelNumber(channel_number), 0), Ok(()));
+    let (first_key_of, mut outcome) =
+        (|channel_number| store_keys::idx_sender_seq(bucket, ChannelNumber(channel_number), 0), Ok(()));
     db.scan(
         Cf::Idx,
         &first_key_of(channel_row.channel_number),

@@ -49,7 +49,10 @@ mod tests {
     #[test]
     fn golden_rows_v1() {
         let member = MemberRow { created_at_ms: 1, updated_at_ms: 2 };
-        let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }) };
+        let list = pb::ListKey {
+            list: pb::List::Subscribers.into(),
+            channel: Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }),
+        };
         let list_keys = keys::ListKeys::new(&list).expect("a list");
         let row = pb::RowKey { table: pb::Table::Device.into(), id: "u1".into(), sub: 1 };
         let rows = [
@@ -99,6 +102,10 @@ mod tests {
         let golden: Vec<&str> = include_str!("../../testdata/rows/v1/owed.hex").lines().collect();
         assert_eq!(rows.iter().map(String::as_str).collect::<Vec<_>>(), golden);
         assert_eq!(decode_pending_updates(&pending).expect("own row"), [join_update, leave_update]);
-        assert!(decode_pending_updates(&[]).is_err() && decode_pending_updates(&[2]).is_err() && decode_pending_updates(&[1, 9]).is_err());
+        assert!(
+            decode_pending_updates(&[]).is_err()
+                && decode_pending_updates(&[2]).is_err()
+                && decode_pending_updates(&[1, 9]).is_err()
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Events that wait for a backend, in queues (`line` in the protocol). The key of a row consists of queue, time and number. Each queue has a counter with its size
-//! in bytes.
+//! Events that wait for a backend, in queues (`line` in the protocol). The key of a row consists of queue, time and
+//! number. Each queue has a counter with its size in bytes.
 
 use wk_proto::cluster::v1 as pb;
 use wk_store::keys::{meta, prefix_end};
@@ -43,7 +43,11 @@ fn counter_key(name: &str) -> Vec<u8> {
 pub fn check(row: &pb::SpoolRow) -> Result<&str, Refusal> {
     let spool_key = row.key.as_ref().ok_or_else(|| Refusal::rejected("row has no key"))?;
     key(spool_key)?;
-    if row.value.len() > SPOOL_ROW_BYTES_MAX { Err(Refusal::too_large("row is too large")) } else { Ok(&spool_key.line) }
+    if row.value.len() > SPOOL_ROW_BYTES_MAX {
+        Err(Refusal::too_large("row is too large"))
+    } else {
+        Ok(&spool_key.line)
+    }
 }
 
 pub(super) fn put(overlay: &mut Overlay, db: &DataDb, row: &pb::SpoolRow) -> Result<(), ApplyError> {
@@ -56,7 +60,12 @@ pub(super) fn remove(overlay: &mut Overlay, db: &DataDb, spool_key: &pb::SpoolKe
     replace(overlay, db, spool_key, None)
 }
 
-fn replace(overlay: &mut Overlay, db: &DataDb, spool_key: &pb::SpoolKey, value: Option<&[u8]>) -> Result<(), ApplyError> {
+fn replace(
+    overlay: &mut Overlay,
+    db: &DataDb,
+    spool_key: &pb::SpoolKey,
+    value: Option<&[u8]>,
+) -> Result<(), ApplyError> {
     let (key, size_key) = (key(spool_key)?, counter_key(&spool_key.line));
     let len = |value: Option<&[u8]>| value.map_or(0, |value| u64::try_from(value.len()).unwrap_or(0));
     let old_bytes = len(overlay.get(db, &key)?.as_deref());
@@ -117,8 +126,8 @@ pub fn read_oldest(db: &DataDb, request: &pb::SpoolRequest) -> Result<pb::SpoolR
     Ok(reply)
 }
 
-/// Names and sizes of the requested queues that have rows. All possible node ids are tried, because a queue may belong to a node that was removed, or
-/// to the cluster from which a backup was made.
+/// Names and sizes of the requested queues that have rows. All possible node ids are tried, because a queue may belong
+/// to a node that was removed, or to the cluster from which a backup was made.
 fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(String, u64)>, Refusal> {
     queue_prefix(&request.line)?;
     let names: Vec<String> = match request.line.rsplit_once('/').filter(|_| request.all_nodes) {
@@ -126,12 +135,19 @@ fn non_empty_queues(db: &DataDb, request: &pb::SpoolRequest) -> Result<Vec<(Stri
         None => vec![request.line.clone()],
     };
     let sizes = db.multi_get(Cf::Meta, &names.iter().map(|name| counter_key(name)).collect::<Vec<_>>())?;
-    let non_empty = names.into_iter().zip(sizes).filter_map(|(name, size)| Some(decode_number(&size?).map(|bytes| (name, bytes))));
+    let non_empty =
+        names.into_iter().zip(sizes).filter_map(|(name, size)| Some(decode_number(&size?).map(|bytes| (name, bytes))));
     Ok(non_empty.collect::<Result<_, _>>()?)
 }
 
 /// Adds the oldest rows of a queue to `rows`: as many as fit into an answer, and one more.
-fn read_queue(db: &DataDb, name: &str, after: Option<&pb::SpoolKey>, limit: usize, rows: &mut Vec<pb::SpoolRow>) -> Result<(), Refusal> {
+fn read_queue(
+    db: &DataDb,
+    name: &str,
+    after: Option<&pb::SpoolKey>,
+    limit: usize,
+    rows: &mut Vec<pb::SpoolRow>,
+) -> Result<(), Refusal> {
     let prefix = queue_prefix(name)?;
     let from = match after {
         Some(after) => [prefix.as_slice(), &after.time_ms.to_be_bytes(), &after.number.to_be_bytes(), &[0]].concat(),
@@ -139,12 +155,17 @@ fn read_queue(db: &DataDb, name: &str, after: Option<&pb::SpoolKey>, limit: usiz
     };
     let (mut count, mut bytes, mut outcome) = (0, 0, Ok(()));
     db.scan(Cf::Meta, &from, &prefix_end(&prefix), Direction::Forward, |key, value| {
-        let Some((time_ms, number)) = key.split_last_chunk::<8>().and_then(|(rest, number)| Some((*rest.last_chunk::<8>()?, *number)))
+        let Some((time_ms, number)) =
+            key.split_last_chunk::<8>().and_then(|(rest, number)| Some((*rest.last_chunk::<8>()?, *number)))
         else {
             outcome = Err(StoreError::Malformed { what: "spool key" });
             return false;
         };
-        let key = pb::SpoolKey { line: name.to_owned(), time_ms: u64::from_be_bytes(time_ms), number: u64::from_be_bytes(number) };
+        let key = pb::SpoolKey {
+            line: name.to_owned(),
+            time_ms: u64::from_be_bytes(time_ms),
+            number: u64::from_be_bytes(number),
+        };
         rows.push(pb::SpoolRow { key: Some(key), value: value.to_vec() });
         (count, bytes) = (count + 1, bytes + value.len());
         count <= limit && bytes <= RESPONSE_BYTES_MAX
@@ -176,7 +197,8 @@ mod tests {
             pb::SpoolRow { key, value: vec![1; len] }
         };
         let read_after = |after: Option<pb::SpoolKey>, limit| {
-            let reply = read_oldest(&db, &pb::SpoolRequest { line: "a/b".into(), limit, after, all_nodes: false }).expect("an answer");
+            let reply = read_oldest(&db, &pb::SpoolRequest { line: "a/b".into(), limit, after, all_nodes: false })
+                .expect("an answer");
             (reply.rows.iter().map(|row| row.value.len()).collect::<Vec<_>>(), reply.bytes, reply.more)
         };
         let read = |limit| read_after(None, limit);
@@ -213,7 +235,8 @@ mod tests {
         }
         db.write(overlay.batch()).expect("written");
         let read = |all_nodes, after, limit| {
-            let reply = read_oldest(&db, &pb::SpoolRequest { line: "e/x/7".into(), limit, after, all_nodes }).expect("an answer");
+            let reply = read_oldest(&db, &pb::SpoolRequest { line: "e/x/7".into(), limit, after, all_nodes })
+                .expect("an answer");
             (reply.rows.into_iter().filter_map(|row| row.key).collect::<Vec<_>>(), reply.bytes, reply.more)
         };
         assert_eq!(read(true, None, 2), (keys[..2].to_vec(), 40, true));

@@ -65,7 +65,10 @@ impl SlotStateMachine {
                 Ok(command) => self.apply_command(entry.index, command),
                 Err(CommandError::Malformed) => Err(Refusal::rejected("command is broken").into()),
                 Err(CommandError::UnsupportedVersion(_)) => {
-                    return Err(MachineError { what: "command of a newer version: this node must be upgraded", source: None });
+                    return Err(MachineError {
+                        what: "command of a newer version: this node must be upgraded",
+                        source: None,
+                    });
                 }
             };
             responses.push(match response {
@@ -78,7 +81,9 @@ impl SlotStateMachine {
         let batch = self.overlay.batch();
         batch.put(Cf::Sys, applied_record, &context.applied_record);
         let bytes = batch.bytes();
-        self.db.write(self.overlay.batch()).map_err(|error| MachineError::new("write the batch of a slot group", error))?;
+        self.db
+            .write(self.overlay.batch())
+            .map_err(|error| MachineError::new("write the batch of a slot group", error))?;
         self.metrics.record(entries.len(), bytes);
         Ok(responses)
     }
@@ -118,8 +123,12 @@ impl SlotStateMachine {
                 self.mark_restrictions_changed(&key, &[])?;
                 self.overlay.delete(keys::row(&key)?);
             }
-            Change::Add(change) => self.add_members(&ListKeys::new(&change.list.unwrap_or_default())?, &change.members, now_ms)?,
-            Change::Remove(change) => self.remove_members(&ListKeys::new(&change.list.unwrap_or_default())?, &change.members)?,
+            Change::Add(change) => {
+                self.add_members(&ListKeys::new(&change.list.unwrap_or_default())?, &change.members, now_ms)?
+            }
+            Change::Remove(change) => {
+                self.remove_members(&ListKeys::new(&change.list.unwrap_or_default())?, &change.members)?
+            }
             Change::Clear(key) => {
                 let list_keys = ListKeys::new(&key)?;
                 self.overlay.delete_prefix(&self.db, list_keys.members_prefix())?;
@@ -157,7 +166,8 @@ impl SlotStateMachine {
         Ok(())
     }
 
-    /// Marks the list of bans and mutes as changed, if it contains the row before or after this change. Most rows are never in it.
+    /// Marks the list of bans and mutes as changed, if it contains the row before or after this change. Most rows are
+    /// never in it.
     fn mark_restrictions_changed(&mut self, key: &pb::RowKey, new: &[u8]) -> Result<(), ApplyError> {
         if key.table() == pb::Table::ChannelInfo {
             let old = self.overlay.get(&self.db, &keys::row(key)?)?.unwrap_or_default();
@@ -187,9 +197,11 @@ impl SlotStateMachine {
         Ok(())
     }
 
-    /// Removes all members of a channel if none was added since `since_ms`. Their conversations are then updated as if they had left.
+    /// Removes all members of a channel if none was added since `since_ms`. Their conversations are then updated as if
+    /// they had left.
     fn expire_members(&mut self, expire: pb::Expire, index: u64) -> Result<(), ApplyError> {
-        let list_keys = ListKeys::new(&pb::ListKey { list: pb::List::Subscribers.into(), channel: expire.channel.clone() })?;
+        let list_keys =
+            ListKeys::new(&pb::ListKey { list: pb::List::Subscribers.into(), channel: expire.channel.clone() })?;
         let (prefix, mut uids) = (list_keys.members_prefix(), Vec::new());
         for key in self.overlay.keys(&self.db, &prefix, &prefix_end(&prefix))? {
             let row = self.overlay.get(&self.db, &key)?.map(|value| MemberRow::decode(&value)).transpose()?;
@@ -201,14 +213,20 @@ impl SlotStateMachine {
         if !uids.is_empty() {
             self.overlay.delete_prefix(&self.db, prefix)?;
             self.overlay.delete(list_keys.count_key());
-            self.add_pending_update(&pb::Owe { channel: expire.channel, how: pb::How::Leave.into(), uids, ..Default::default() }, index)?;
+            self.add_pending_update(
+                &pb::Owe { channel: expire.channel, how: pb::How::Leave.into(), uids, ..Default::default() },
+                index,
+            )?;
         }
         Ok(())
     }
 
     fn load_unacked_syncs(&mut self, uid: &str) -> Result<(Vec<u8>, UnackedSyncs), ApplyError> {
         let key = keys::unacked_syncs(uid)?;
-        let syncs = self.overlay.get(&self.db, &key)?.map_or(Ok(UnackedSyncs::default()), |value| UnackedSyncs::decode(&value))?;
+        let syncs = self
+            .overlay
+            .get(&self.db, &key)?
+            .map_or(Ok(UnackedSyncs::default()), |value| UnackedSyncs::decode(&value))?;
         Ok((key, syncs))
     }
 
@@ -220,8 +238,13 @@ impl SlotStateMachine {
             let uid = ack.uid.clone();
             let channel = position.channel;
             let command_seq = Some(position.seq);
-            let change =
-                pb::ConversationChange { uid, channel, commands: command_seq, how: pb::How::IfPresent.into(), ..Default::default() };
+            let change = pb::ConversationChange {
+                uid,
+                channel,
+                commands: command_seq,
+                how: pb::How::IfPresent.into(),
+                ..Default::default()
+            };
             self.change_conversation(&change, now_ms)?;
         }
         match syncs {

@@ -1,10 +1,11 @@
 //! Current state of message streams, built from their events (`docs/protocol/semantics.md` §13).
 //!
-//! A stream has a head row (revision, last sequence number, last event from each api) and one row for each event key. While the text of an event key
-//! grows, each save adds a row with only the new piece. When the event key ends, the pieces are joined in its row.
+//! A stream has a head row (revision, last sequence number, last event from each api) and one row for each event key.
+//! While the text of an event key grows, each save adds a row with only the new piece. When the event key ends, the
+//! pieces are joined in its row.
 //!
-//! The revision of a save must be the stored revision plus one, otherwise it is refused. So a late save by an earlier owner cannot undo changes of
-//! its successor.
+//! The revision of a save must be the stored revision plus one, otherwise it is refused. So a late save by an earlier
+//! owner cannot undo changes of its successor.
 
 use std::collections::HashMap;
 
@@ -43,7 +44,8 @@ impl StreamKeys {
     pub fn new(stream_ref: Option<&pb::EventsOf>) -> Result<Self, Refusal> {
         let stream_ref = stream_ref.ok_or_else(|| Refusal::rejected("events of no stream"))?;
         let channel = stream_ref.channel.as_ref().ok_or_else(|| Refusal::rejected("stream has no channel"))?;
-        let mut encoded_name = vec![u8::try_from(channel.r#type).map_err(|_| Refusal::rejected("channel type is out of range"))?];
+        let mut encoded_name =
+            vec![u8::try_from(channel.r#type).map_err(|_| Refusal::rejected("channel type is out of range"))?];
         keys::put_id(&mut encoded_name, &channel.id)?;
         put_text(&mut encoded_name, &stream_ref.client_msg_no)?;
         Ok(Self { bucket: keys::bucket(&channel.id), encoded_name })
@@ -92,7 +94,9 @@ fn put_text(out: &mut Vec<u8>, text: &str) -> Result<(), Refusal> {
         return Err(Refusal::rejected("name of a stream or of its key is empty"));
     }
     let len = u16::try_from(text.len()).ok().filter(|_| text.len() <= ID_BYTES_MAX);
-    out.extend_from_slice(&len.ok_or_else(|| Refusal::too_large("name of a stream or of its key is too long"))?.to_be_bytes());
+    out.extend_from_slice(
+        &len.ok_or_else(|| Refusal::too_large("name of a stream or of its key is too long"))?.to_be_bytes(),
+    );
     out.extend_from_slice(text.as_bytes());
     Ok(())
 }
@@ -123,11 +127,16 @@ pub fn check(change: &pb::EventsChange) -> Result<Bucket, Refusal> {
 ///
 /// # Errors
 /// Another owner has saved the stream in the meantime.
-pub(super) fn check_revision(overlay: &Overlay, db: &DataDb, change: &pb::EventsChange) -> Result<Result<bool, Refusal>, StoreError> {
+pub(super) fn check_revision(
+    overlay: &Overlay,
+    db: &DataDb,
+    change: &pb::EventsChange,
+) -> Result<Result<bool, Refusal>, StoreError> {
     let (Ok(stream), Some(new)) = (StreamKeys::new(change.of.as_ref()), &change.events) else {
         return Ok(Err(Refusal::rejected("save of no events")));
     };
-    let old = overlay.get(db, &stream.head_key())?.map(|value| decode::<pb::Events>(&value)).transpose()?.unwrap_or_default();
+    let old =
+        overlay.get(db, &stream.head_key())?.map(|value| decode::<pb::Events>(&value)).transpose()?.unwrap_or_default();
     Ok(if old.revision + 1 == new.revision {
         Ok(true)
     } else if old.revision == new.revision && old.writer == new.writer {
@@ -189,7 +198,8 @@ pub fn streams_of_channel(db: &DataDb, channel: &pb::ChannelRef) -> Result<Vec<S
     }
     let prefix = meta(keys::bucket(&channel.id), TABLE, &name);
     db.scan(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, _| {
-        // After the prefix come the length of the `client_msg_no`, its text, and the kind of the row. The key of a head row ends after the kind.
+        // After the prefix come the length of the `client_msg_no`, its text, and the kind of the row. The key of a head
+        // row ends after the kind.
         let rest = key.get(prefix.len()..).unwrap_or_default().split_first_chunk::<2>();
         let split = rest.and_then(|(len, rest)| rest.split_at_checked(usize::from(u16::from_be_bytes(*len))));
         match split.and_then(|(client_msg_no, rest)| Some((std::str::from_utf8(client_msg_no).ok()?, rest))) {
@@ -209,25 +219,32 @@ fn read_stream(db: &DataDb, stream: &StreamKeys) -> Result<pb::Events, StoreErro
     let mut index_by_key = HashMap::new();
     let mut outcome = Ok(());
     db.scan(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, value| {
-        outcome = key.get(prefix.len()..).unwrap_or_default().split_first().ok_or(MALFORMED).and_then(|(kind, rest)| {
-            match *kind {
-                KIND_HEAD => events = decode(value)?,
-                KIND_EVENT_KEY => {
-                    index_by_key.insert(rest.to_vec(), events.keys.len());
-                    events.keys.push(decode(value)?);
+        outcome =
+            key.get(prefix.len()..).unwrap_or_default().split_first().ok_or(MALFORMED).and_then(|(kind, rest)| {
+                match *kind {
+                    KIND_HEAD => events = decode(value)?,
+                    KIND_EVENT_KEY => {
+                        index_by_key.insert(rest.to_vec(), events.keys.len());
+                        events.keys.push(decode(value)?);
+                    }
+                    KIND_PIECE => {
+                        // Rows of event keys come first, then the pieces in their order. The key of a piece consists of
+                        // the length of the event key's name, the name, and the number of the piece.
+                        let name = rest.get(2..rest.len().saturating_sub(4)).ok_or(MALFORMED)?;
+                        let row =
+                            index_by_key.get(name).and_then(|index| events.keys.get_mut(*index)).ok_or(MALFORMED)?;
+                        row.text.push_str(
+                            value
+                                .split_first()
+                                .and_then(|(_, text)| std::str::from_utf8(text).ok())
+                                .ok_or(MALFORMED)?,
+                        );
+                        row.pieces += 1;
+                    }
+                    _ => return Err(MALFORMED),
                 }
-                KIND_PIECE => {
-                    // Rows of event keys come first, then the pieces in their order. The key of a piece consists of the length of the event key's
-                    // name, the name, and the number of the piece.
-                    let name = rest.get(2..rest.len().saturating_sub(4)).ok_or(MALFORMED)?;
-                    let row = index_by_key.get(name).and_then(|index| events.keys.get_mut(*index)).ok_or(MALFORMED)?;
-                    row.text.push_str(value.split_first().and_then(|(_, text)| std::str::from_utf8(text).ok()).ok_or(MALFORMED)?);
-                    row.pieces += 1;
-                }
-                _ => return Err(MALFORMED),
-            }
-            Ok(())
-        });
+                Ok(())
+            });
         outcome.is_ok()
     })?;
     outcome.map(|()| events)

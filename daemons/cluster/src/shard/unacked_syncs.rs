@@ -1,7 +1,7 @@
 //! Offline commands that were sent to users and are not acknowledged yet.
 //!
-//! Each response with commands is stored as a sync (`pb::Offer`). An acknowledgement finds its sync by a sequence number. So only commands that a device has
-//! received can be acknowledged, and a restart loses no sync.
+//! Each response with commands is stored as a sync (`pb::Offer`). An acknowledgement finds its sync by a sequence
+//! number. So only commands that a device has received can be acknowledged, and a restart loses no sync.
 
 use prost::Message;
 use wk_proto::cluster::v1 as pb;
@@ -15,8 +15,8 @@ const VERSION: u8 = 1;
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct UnackedSyncs {
     syncs: Vec<pb::Offer>,
-    /// Sequence number of the last acknowledgement that matched a sync. It is stored so that a repeated acknowledgement does not consume the next
-    /// sync. 0: none.
+    /// Sequence number of the last acknowledgement that matched a sync. It is stored so that a repeated acknowledgement
+    /// does not consume the next sync. 0: none.
     last_acked_seq: u32,
 }
 
@@ -46,7 +46,8 @@ impl UnackedSyncs {
         self.syncs.is_empty() && self.last_acked_seq == 0
     }
 
-    /// Adds a sync. An identical sync is stored only once. Syncs repeat when a second device asks, or when a response was lost.
+    /// Adds a sync. An identical sync is stored only once. Syncs repeat when a second device asks, or when a response
+    /// was lost.
     pub fn add(&mut self, mut sync: pb::Offer) {
         // The uid is already in the key.
         sync.uid.clear();
@@ -65,11 +66,11 @@ impl UnackedSyncs {
         after == *self
     }
 
-    /// Acknowledges the newest sync whose last or largest sequence number is `seq`. If none matches, acknowledges the oldest sync. Removes it and
-    /// all older ones, and returns the new positions.
+    /// Acknowledges the newest sync whose last or largest sequence number is `seq`. If none matches, acknowledges the
+    /// oldest sync. Removes it and all older ones, and returns the new positions.
     ///
-    /// If several syncs match, it is unknown which one the client has received. Then only their common part is acknowledged: acknowledging too
-    /// little repeats commands, acknowledging too much would lose them.
+    /// If several syncs match, it is unknown which one the client has received. Then only their common part is
+    /// acknowledged: acknowledging too little repeats commands, acknowledging too much would lose them.
     pub fn acknowledge(&mut self, seq: u32) -> Vec<pb::Position> {
         let matches_ack = |sync: &pb::Offer| {
             let largest = sync.channels.iter().map(|position| position.seq).max();
@@ -80,7 +81,11 @@ impl UnackedSyncs {
             return Vec::new();
         }
         self.last_acked_seq = newest.map_or(0, |_| seq);
-        let acked = self.syncs.drain(..=newest.unwrap_or(0)).filter(|sync| newest.is_none() || matches_ack(sync)).map(|sync| sync.channels);
+        let acked = self
+            .syncs
+            .drain(..=newest.unwrap_or(0))
+            .filter(|sync| newest.is_none() || matches_ack(sync))
+            .map(|sync| sync.channels);
         acked.reduce(intersect).unwrap_or_default()
     }
 }
@@ -99,7 +104,10 @@ mod tests {
     use super::*;
 
     fn sync(positions: &[(&str, u32)]) -> pb::Offer {
-        let position = |(id, seq): &(&str, u32)| pb::Position { channel: Some(pb::ChannelRef { id: (*id).into(), r#type: 2 }), seq: *seq };
+        let position = |(id, seq): &(&str, u32)| pb::Position {
+            channel: Some(pb::ChannelRef { id: (*id).into(), r#type: 2 }),
+            seq: *seq,
+        };
         pb::Offer { uid: "ann".into(), channels: positions.iter().map(position).collect() }
     }
 
@@ -122,7 +130,11 @@ mod tests {
         assert_eq!(acked_seqs(&mut syncs, 5), [0_u32; 0], "a repeated acknowledgement does not take the next offer");
         assert_eq!(acked_seqs(&mut syncs, 77), [12], "an unknown sequence acknowledges the oldest remaining offer");
         let mut syncs = original;
-        assert_eq!(acked_seqs(&mut syncs, 9), [9, 3], "two offers match by their largest sequence: only their common part");
+        assert_eq!(
+            acked_seqs(&mut syncs, 9),
+            [9, 3],
+            "two offers match by their largest sequence: only their common part"
+        );
         assert_eq!(acked_seqs(&mut syncs, 12), [12]);
     }
 

@@ -1,12 +1,14 @@
-//! Decides which daemons belong to the node, which of them may work, and which buckets each owns. Used only when systemd starts the daemons instead
-//! of the supervisor. Pure functions: events in, table out.
+//! Decides which daemons belong to the node, which of them may work, and which buckets each owns. Used only when
+//! systemd starts the daemons instead of the supervisor. Pure functions: events in, table out.
 //!
-//! The workers of one kind form a pool, and each has a numbered slot. A pool consists of the configured slots and of *extra* slots: workers
-//! beyond the configured number that have joined and are not leaving. Buckets move step by step ([`wk_node::assignment`]).
+//! The workers of one kind form a pool, and each has a numbered slot. A pool consists of the configured slots and of
+//! *extra* slots: workers beyond the configured number that have joined and are not leaving. Buckets move step by step
+//! ([`wk_node::assignment`]).
 //!
-//! An extra slot that is asked to stop reports that it is leaving, and works until its buckets have moved. Then its row says DRAINING, and the
-//! process ends. If another owner in the pool is missing, the buckets cannot move. Then the row says DRAINING at once, the process ends, and its
-//! buckets move when that owner is back. After a crash, the buckets of an extra slot move only if its process stays away for [`RESTART_TIMEOUT`].
+//! An extra slot that is asked to stop reports that it is leaving, and works until its buckets have moved. Then its row
+//! says DRAINING, and the process ends. If another owner in the pool is missing, the buckets cannot move. Then the row
+//! says DRAINING at once, the process ends, and its buckets move when that owner is back. After a crash, the buckets of
+//! an extra slot move only if its process stays away for [`RESTART_TIMEOUT`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,10 +20,11 @@ use wk_node::table::TableHeader;
 use wk_proto::node::v1 as pb;
 use wk_types::{Daemon, Incarnation, InstanceName};
 
-/// Time in which daemons must join again after a restart of this process. They reconnect at once, but this may take a moment on a busy machine.
+/// Time in which daemons must join again after a restart of this process. They reconnect at once, but this may take a
+/// moment on a busy machine.
 pub const REJOIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time that the host waits for a crashed worker to restart, if its slot is beyond the configured number. systemd restarts a process within a second,
-/// or not at all.
+/// Time that the host waits for a crashed worker to restart, if its slot is beyond the configured number. systemd
+/// restarts a process within a second, or not at all.
 pub const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reason why a daemon cannot join.
@@ -163,10 +166,13 @@ impl LocalMembers {
         }
     }
 
-    /// Restores the table of an earlier host process. `is_running` checks whether a process is still running. Returns the number of running processes.
+    /// Restores the table of an earlier host process. `is_running` checks whether a process is still running. Returns
+    /// the number of running processes.
     pub fn restore(&mut self, now: Duration, table: pb::Table, is_running: impl Fn(&pb::Instance) -> bool) -> usize {
         for row in table.instances.iter().filter(|row| row.pid != 0 && is_running(row)) {
-            let Some(name) = row.name.parse::<InstanceName>().ok().filter(|n| n.daemon != Daemon::Cluster) else { continue };
+            let Some(name) = row.name.parse::<InstanceName>().ok().filter(|n| n.daemon != Daemon::Cluster) else {
+                continue;
+            };
             let id = MemberId { name, generation: row.generation, incarnation: row.incarnation, stream_id: 0 };
             let ready = matches!(row.state(), pb::State::Ready | pb::State::Suspect);
             let report = pb::JoinReport {
@@ -189,11 +195,16 @@ impl LocalMembers {
             }
         }
         self.admitted = table.admitted && !self.members.is_empty();
-        let sorted =
-            |slots: Vec<u32>| slots.into_iter().filter_map(|slot| slot.try_into().ok()).collect::<BTreeSet<u16>>().into_iter().collect();
+        let sorted = |slots: Vec<u32>| {
+            slots.into_iter().filter_map(|slot| slot.try_into().ok()).collect::<BTreeSet<u16>>().into_iter().collect()
+        };
         for pool in table.pools {
             let (slots, next): (Vec<u16>, Vec<u16>) = (sorted(pool.slots), sorted(pool.next));
-            let Some(daemon) = pool.daemon.parse().ok().filter(|d| self.configured.contains_key(d) && !slots.is_empty()) else { continue };
+            let Some(daemon) =
+                pool.daemon.parse().ok().filter(|d| self.configured.contains_key(d) && !slots.is_empty())
+            else {
+                continue;
+            };
             self.assignments.set(daemon, slots);
             if !next.is_empty() {
                 self.assignments.cancel_move(now, daemon, next);
@@ -291,8 +302,13 @@ impl LocalMembers {
             self.extra_slots.remove(&name);
         }
         // Remove the rows of extra slots that have ended.
-        let unwanted: Vec<InstanceName> =
-            self.members.values().filter(|m| !m.is_alive()).map(|m| m.id.name).filter(|n| !self.is_expected(*n)).collect();
+        let unwanted: Vec<InstanceName> = self
+            .members
+            .values()
+            .filter(|m| !m.is_alive())
+            .map(|m| m.id.name)
+            .filter(|n| !self.is_expected(*n))
+            .collect();
         for name in unwanted {
             self.members.remove(&name);
         }
@@ -309,11 +325,13 @@ impl LocalMembers {
         self.members.values().filter_map(deadline_of).chain(self.assignments.deadline(self.is_epoch_applied())).min()
     }
 
-    /// Begins a health probe, and returns the process id and the health socket. `None`: a probe is already running, or the process is no longer
-    /// connected.
+    /// Begins a health probe, and returns the process id and the health socket. `None`: a probe is already running, or
+    /// the process is no longer connected.
     pub fn begin_probe(&mut self, name: InstanceName, incarnation: Incarnation) -> Option<(u32, std::path::PathBuf)> {
         let is_host = name.daemon == Daemon::Cluster;
-        let can_probe = |m: &&mut Member| !is_host && m.id.incarnation == incarnation && m.presence == Presence::Connected && !m.probing;
+        let can_probe = |m: &&mut Member| {
+            !is_host && m.id.incarnation == incarnation && m.presence == Presence::Connected && !m.probing
+        };
         let member = self.members.get_mut(&name).filter(can_probe)?;
         member.probing = true;
         Some((member.pid, member.health_socket.clone().into()))
@@ -326,10 +344,12 @@ impl LocalMembers {
         }
     }
 
-    /// Whether no other daemon is running. `is_listening` checks whether a health socket accepts connections. This is needed because the end of a process
-    /// may not have been reported yet.
+    /// Whether no other daemon is running. `is_listening` checks whether a health socket accepts connections. This is
+    /// needed because the end of a process may not have been reported yet.
     pub fn is_last_running(&self, is_listening: impl Fn(&str) -> bool) -> bool {
-        self.members.values().all(|m| m.id.name.daemon == Daemon::Cluster || !m.is_alive() || !is_listening(&m.health_socket))
+        self.members
+            .values()
+            .all(|m| m.id.name.daemon == Daemon::Cluster || !m.is_alive() || !is_listening(&m.health_socket))
     }
 
     /// Current epoch.
@@ -342,7 +362,8 @@ impl LocalMembers {
         self.admitted
     }
 
-    /// Configured instances that are not running. Clients are admitted only after all required instances have been ready.
+    /// Configured instances that are not running. Clients are admitted only after all required instances have been
+    /// ready.
     pub fn missing(&self) -> Vec<InstanceName> {
         let is_running = |name: &InstanceName| self.members.get(name).is_some_and(Member::is_alive);
         self.configured
@@ -354,10 +375,13 @@ impl LocalMembers {
 
     #[must_use]
     pub fn table(&self) -> pb::Table {
-        let header = TableHeader { epoch: self.epoch, node_id: self.node_id, admitted: self.admitted, quiescing: false };
+        let header =
+            TableHeader { epoch: self.epoch, node_id: self.node_id, admitted: self.admitted, quiescing: false };
         let pools = self.assignments.iter().map(|(daemon, slots)| {
-            let (next_slots, held) =
-                self.assignments.next_slots(daemon).map_or((Vec::new(), false), |(next_slots, held)| (next_slots.clone(), held));
+            let (next_slots, held) = self
+                .assignments
+                .next_slots(daemon)
+                .map_or((Vec::new(), false), |(next_slots, held)| (next_slots.clone(), held));
             wk_node::table::PoolAssignment { daemon, slots: slots.clone(), next_slots, held }
         });
         wk_node::table::build(header, self.members.values().map(Member::to_row), pools)
@@ -373,12 +397,17 @@ impl LocalMembers {
 
     /// All configured and extra instances, whether running or not.
     fn expected_names(&self) -> impl Iterator<Item = InstanceName> + Clone + '_ {
-        let configured = self.configured.iter().flat_map(|(daemon, slots)| (0..*slots).map(|slot| InstanceName { daemon: *daemon, slot }));
+        let configured = self
+            .configured
+            .iter()
+            .flat_map(|(daemon, slots)| (0..*slots).map(|slot| InstanceName { daemon: *daemon, slot }));
         configured.chain(self.extra_slots.iter().copied())
     }
 
     fn readiness(&self, daemon: Daemon) -> impl Iterator<Item = bool> + '_ {
-        self.expected_names().filter(move |name| name.daemon == daemon).map(|name| self.members.get(&name).is_some_and(Member::is_ready))
+        self.expected_names()
+            .filter(move |name| name.daemon == daemon)
+            .map(|name| self.members.get(&name).is_some_and(Member::is_ready))
     }
 
     /// Whether all processes that connect to others have confirmed the current epoch.
@@ -394,7 +423,9 @@ impl LocalMembers {
     }
 
     fn all_ready(&self, pool: Daemon, slots: &[u16]) -> bool {
-        slots.iter().all(|slot| self.members.get(&InstanceName { daemon: pool, slot: *slot }).is_some_and(Member::is_ready))
+        slots
+            .iter()
+            .all(|slot| self.members.get(&InstanceName { daemon: pool, slot: *slot }).is_some_and(Member::is_ready))
     }
 
     /// Pools whose owners differ from the desired ones.
@@ -402,19 +433,24 @@ impl LocalMembers {
         let desired_assignments = self.assignments.iter().map(|(pool, owned)| {
             let slots = self.desired_slots(pool);
             // Do not wait for owners that are gone for good, because nobody works on their buckets.
-            let present: Vec<u16> =
-                owned.iter().copied().filter(|slot| !self.is_vacant(InstanceName { daemon: pool, slot: *slot })).collect();
+            let present: Vec<u16> = owned
+                .iter()
+                .copied()
+                .filter(|slot| !self.is_vacant(InstanceName { daemon: pool, slot: *slot }))
+                .collect();
             DesiredSlots { pool, ready: self.all_ready(pool, &present) && self.all_ready(pool, &slots), slots }
         });
         desired_assignments.filter(|desired| self.assignments.get(desired.pool) != Some(&desired.slots)).collect()
     }
 
-    /// Applies all consequences of a change: activates daemons, admits clients, lets leaving daemons end, and moves buckets.
+    /// Applies all consequences of a change: activates daemons, admits clients, lets leaving daemons end, and moves
+    /// buckets.
     fn settle(&mut self, now: Duration) {
         self.activate();
         loop {
             self.drain_leaving();
-            let node = NodeState { now, admitted: self.admitted, quiescing: false, epoch_applied: self.is_epoch_applied() };
+            let node =
+                NodeState { now, admitted: self.admitted, quiescing: false, epoch_applied: self.is_epoch_applied() };
             let desired_assignments = self.desired_assignments();
             if self.assignments.advance(node, desired_assignments) == MoveProgress::Unchanged {
                 break;
@@ -423,7 +459,8 @@ impl LocalMembers {
         }
     }
 
-    /// Whether an instance is neither present nor expected. It then has no row in the table, so the other daemons know that it is gone for good.
+    /// Whether an instance is neither present nor expected. It then has no row in the table, so the other daemons know
+    /// that it is gone for good.
     fn is_vacant(&self, name: InstanceName) -> bool {
         !self.is_expected(name) && !self.members.contains_key(&name)
     }
@@ -435,7 +472,8 @@ impl LocalMembers {
             self.assignments.get(name.daemon).into_iter().chain(next).any(|slots| slots.contains(&name.slot))
         };
         // A configured slot keeps its buckets, because its next process continues with them.
-        let can_hand_off = |name: InstanceName| self.is_extra(name) && self.all_ready(name.daemon, &self.desired_slots(name.daemon));
+        let can_hand_off =
+            |name: InstanceName| self.is_extra(name) && self.all_ready(name.daemon, &self.desired_slots(name.daemon));
         let leaving = self.members.values().filter(|m| m.leaving && !m.draining);
         let releasable = leaving.filter(|m| !m.is_ready() || !owns_buckets(m.id.name) || !can_hand_off(m.id.name));
         let released: Vec<InstanceName> = releasable.map(|m| m.id.name).collect();
@@ -454,7 +492,9 @@ impl LocalMembers {
             let activatable: Vec<InstanceName> =
                 self.members.values().filter(|m| m.is_alive() && can_start(m)).map(|m| m.id.name).collect();
             let can_admit =
-                rules::can_admit_clients(Daemon::ALL.into_iter().filter(|d| dependencies::is_required(*d)), |d| self.readiness(d));
+                rules::can_admit_clients(Daemon::ALL.into_iter().filter(|d| dependencies::is_required(*d)), |d| {
+                    self.readiness(d)
+                });
             let changed = !activatable.is_empty() || (can_admit && !self.admitted);
             self.admitted |= can_admit;
             for name in activatable {

@@ -1,5 +1,6 @@
-//! Checks whether a daemon that makes no progress is alive, by the same rules as the supervisor ([`wk_node::probe`]). If it does not answer, it is
-//! killed, and systemd restarts it. SIGABRT comes first, because it leaves a core file. SIGKILL follows if necessary.
+//! Checks whether a daemon that makes no progress is alive, by the same rules as the supervisor ([`wk_node::probe`]).
+//! If it does not answer, it is killed, and systemd restarts it. SIGABRT comes first, because it leaves a core file.
+//! SIGKILL follows if necessary.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -29,7 +30,8 @@ pub(super) struct ProbeTarget {
 pub(super) async fn run(target: ProbeTarget) {
     let ProbeTarget { name, pid, health_socket } = target;
     // Open the pidfd while the daemon is still connected, so that the process id certainly belongs to it.
-    let pidfd = i32::try_from(pid).ok().and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+    let pidfd =
+        i32::try_from(pid).ok().and_then(Pid::from_raw).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
     match retry_check(|| check_health(&health_socket)).await {
         ProbeResult::Responded => return tracing::info!(%name, "answers, not killed"),
         ProbeResult::NoResponse(Verdict::Unknown) => {
@@ -104,8 +106,8 @@ mod tests {
 
     use super::*;
 
-    /// Probes a daemon that does not answer the first `unanswered` checks. The host pauses for `stall` during each of the first `stalls` checks. Returns
-    /// the result and the number of checks.
+    /// Probes a daemon that does not answer the first `unanswered` checks. The host pauses for `stall` during each of
+    /// the first `stalls` checks. Returns the result and the number of checks.
     async fn run_checks(stalls: u8, unanswered: u8) -> (ProbeResult, u8) {
         let checks = std::cell::Cell::new(0);
         let result = retry_check(|| {
@@ -145,8 +147,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut child = Command::new("sleep").arg("1000").spawn().unwrap();
         let pid = child.id();
-        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid.try_into().unwrap()), nix::sys::signal::Signal::SIGSTOP).unwrap();
-        let target = || ProbeTarget { name: "api@0".parse().unwrap(), pid, health_socket: dir.path().join("nobody.sock") };
+        nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid.try_into().unwrap()), nix::sys::signal::Signal::SIGSTOP)
+            .unwrap();
+        let target =
+            || ProbeTarget { name: "api@0".parse().unwrap(), pid, health_socket: dir.path().join("nobody.sock") };
         let debugger = Debugger::attach(pid).unwrap();
         run(target()).await;
         assert!(child.try_wait().unwrap().is_none(), "row 20: a traced process is not killed");

@@ -18,7 +18,8 @@ struct Span {
     end: usize,
 }
 
-/// Row changes of one step of a state machine, in any column families. If a key is changed several times, the last change wins.
+/// Row changes of one step of a state machine, in any column families. If a key is changed several times, the last
+/// change wins.
 ///
 /// Keys and values are copied into one buffer, so that a row needs no allocation of its own.
 #[derive(Debug, Clone, Default)]

@@ -1,13 +1,13 @@
-//! Counts changes, so that readers know whether their cached data are still current. There are counters for the lists that are sorted by age, and for
-//! the rows of channels. Also records the time of the newest message in each bucket.
+//! Counts changes, so that readers know whether their cached data are still current. There are counters for the lists
+//! that are sorted by age, and for the rows of channels. Also records the time of the newest message in each bucket.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
 use wk_types::{BUCKETS, Bucket};
 
-/// List that can be sorted by age. Its rows belong to the state machines, which report when a row was added, removed or moved:
-/// [`crate::Batch::mark_list_changed`].
+/// List that can be sorted by age. Its rows belong to the state machines, which report when a row was added, removed or
+/// moved: [`crate::Batch::mark_list_changed`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ListKind {
     /// Channels with messages.
@@ -27,8 +27,8 @@ impl ListKind {
     pub const ALL: [Self; 5] = [Self::ChannelLogs, Self::Users, Self::Devices, Self::ChannelSettings, Self::Restricted];
 }
 
-/// Change counters for the rows of channels: number of parts, and number of counters in each part. Channels may share a counter. This is harmless: it
-/// only causes extra reads.
+/// Change counters for the rows of channels: number of parts, and number of counters in each part. Channels may share a
+/// counter. This is harmless: it only causes extra reads.
 const VERSION_TABLE_SHAPE: (usize, usize) = (1 << 10, 1 << 10);
 
 /// Changes since the database was opened.
@@ -37,7 +37,8 @@ pub(crate) struct ChangeCounters {
     list_versions: Vec<AtomicU64>,
     /// Time of the newest message. Unit: ms since 1970.
     last_message_ms: Vec<AtomicI64>,
-    /// Number of changes of channels, by a checksum of the key. Wraps after 2^32 changes. Each part is allocated on first use.
+    /// Number of changes of channels, by a checksum of the key. Wraps after 2^32 changes. Each part is allocated on
+    /// first use.
     channel_versions: Vec<OnceLock<Vec<AtomicU32>>>,
 }
 
@@ -45,7 +46,11 @@ impl Default for ChangeCounters {
     fn default() -> Self {
         let list_versions = (0..ListKind::ALL.len() * usize::from(BUCKETS)).map(|_| AtomicU64::new(0)).collect();
         let last_message_ms = (0..BUCKETS).map(|_| AtomicI64::new(0)).collect();
-        Self { list_versions, last_message_ms, channel_versions: (0..VERSION_TABLE_SHAPE.0).map(|_| OnceLock::new()).collect() }
+        Self {
+            list_versions,
+            last_message_ms,
+            channel_versions: (0..VERSION_TABLE_SHAPE.0).map(|_| OnceLock::new()).collect(),
+        }
     }
 }
 
@@ -79,7 +84,8 @@ impl ChangeCounters {
     fn channel_counter(&self, channel: &[u8]) -> Option<&AtomicU32> {
         let checksum = usize::try_from(crc32c::crc32c(channel)).unwrap_or(0);
         let part = self.channel_versions.get(checksum / VERSION_TABLE_SHAPE.1 % VERSION_TABLE_SHAPE.0)?;
-        part.get_or_init(|| (0..VERSION_TABLE_SHAPE.1).map(|_| AtomicU32::new(0)).collect()).get(checksum % VERSION_TABLE_SHAPE.1)
+        part.get_or_init(|| (0..VERSION_TABLE_SHAPE.1).map(|_| AtomicU32::new(0)).collect())
+            .get(checksum % VERSION_TABLE_SHAPE.1)
     }
 
     /// Called after the write, like [`ChangeCounters::bump_list`]. `None`: every channel may have changed.

@@ -61,8 +61,8 @@ struct Inner {
     disk_guard: disk_space::DiskGuard,
     /// Locked for reading while the rows of a group are replaced.
     install_lock: RwLock<()>,
-    /// Held during a flush. Each flush starts new write buffers in all column families. If several buffers wait to be flushed, RocksDB slows down all
-    /// writes.
+    /// Held during a flush. Each flush starts new write buffers in all column families. If several buffers wait to be
+    /// flushed, RocksDB slows down all writes.
     flush_lock: Mutex<()>,
 }
 
@@ -115,8 +115,8 @@ impl DataDb {
         Ok(this)
     }
 
-    /// Compares the key format of the database with that of this program. In a new database, writes the format row, which is durable after the first
-    /// flush.
+    /// Compares the key format of the database with that of this program. In a new database, writes the format row,
+    /// which is durable after the first flush.
     fn check_format(&self) -> Result<(), OpenError> {
         let map_error = |error: StoreError| engine_error(&self.inner.path, &error);
         let key = keys::format_version();
@@ -142,17 +142,30 @@ impl DataDb {
         Self { is_memory_only: true, ..self.clone() }
     }
 
-    /// Writes all changes of `batch` at once. They are visible when this returns, and durable after the next [`DataDb::flush`].
+    /// Writes all changes of `batch` at once. They are visible when this returns, and durable after the next
+    /// [`DataDb::flush`].
     ///
     /// # Errors
     /// [`StoreError::Write`]. None of the changes is visible then.
     pub fn write(&self, batch: &Batch) -> Result<(), StoreError> {
         self.check_fault(IoPoint::DataWrite, StoreError::Write)?;
-        let mut sink = RocksSink { db: self, batch: WriteBatch::with_capacity_bytes(batch.bytes() + 16 * batch.len()), deleted_ranges: 0 };
+        let mut sink = RocksSink {
+            db: self,
+            batch: WriteBatch::with_capacity_bytes(batch.bytes() + 16 * batch.len()),
+            deleted_ranges: 0,
+        };
         batch.replay(&mut sink);
-        self.inner.db.write_opt(sink.batch, &self.inner.write_options).map_err(|error| StoreError::Write(error.into()))?;
-        self.inner.unflushed_bytes.fetch_add(batch.bytes() as u64 + sink.deleted_ranges * RANGE_DELETE_COST_BYTES, Ordering::Relaxed);
-        batch.message_times().iter().for_each(|(bucket, time_ms)| self.inner.counters.record_message_time(*bucket, *time_ms));
+        self.inner
+            .db
+            .write_opt(sink.batch, &self.inner.write_options)
+            .map_err(|error| StoreError::Write(error.into()))?;
+        self.inner
+            .unflushed_bytes
+            .fetch_add(batch.bytes() as u64 + sink.deleted_ranges * RANGE_DELETE_COST_BYTES, Ordering::Relaxed);
+        batch
+            .message_times()
+            .iter()
+            .for_each(|(bucket, time_ms)| self.inner.counters.record_message_time(*bucket, *time_ms));
         batch.changed_lists().iter().for_each(|(list, bucket)| self.inner.counters.bump_list(*list, *bucket));
         let mut has_range = false;
         for key in batch.changed_keys(Cf::Chan) {
@@ -162,26 +175,28 @@ impl DataDb {
             }
         }
         if has_range {
-            // Call this only once per batch, because it increments a million counters, and installing a snapshot of a group removes one range per bucket.
+            // Call this only once per batch, because it increments a million counters, and installing a snapshot of a
+            // group removes one range per bucket.
             self.inner.counters.bump_channel(None);
         }
         Ok(())
     }
 
-    /// Counter that grows whenever the row with this key in [`Cf::Chan`] changes. Read the counter before the row: the row is current as long as the
-    /// counter is unchanged.
+    /// Counter that grows whenever the row with this key in [`Cf::Chan`] changes. Read the counter before the row: the
+    /// row is current as long as the counter is unchanged.
     #[must_use]
     pub fn channel_version(&self, channel: &[u8]) -> u32 {
         self.inner.counters.channel_version(channel)
     }
 
-    /// Counter that grows whenever a row of a list is added, removed or moved in a bucket. Read the counter before the rows: they are current as long
-    /// as the counter is unchanged.
+    /// Counter that grows whenever a row of a list is added, removed or moved in a bucket. Read the counter before the
+    /// rows: they are current as long as the counter is unchanged.
     pub fn list_version(&self, list: ListKind, bucket: Bucket) -> u64 {
         self.inner.counters.list_version(list, bucket)
     }
 
-    /// Time of the newest message that was stored in a bucket since the database was opened. 0: none was stored. Unit: ms since 1970.
+    /// Time of the newest message that was stored in a bucket since the database was opened. 0: none was stored. Unit:
+    /// ms since 1970.
     pub fn last_message_ms(&self, bucket: Bucket) -> i64 {
         self.inner.counters.last_message_ms(bucket)
     }
@@ -207,13 +222,15 @@ impl DataDb {
         Ok(())
     }
 
-    /// Copies the database to the folder `path`, which must not exist, on the same disk. The copy has all earlier writes. Table files never change,
-    /// so both databases share them. The copy needs disk space only for files that this database removes later. Blocks until the data are on disk.
+    /// Copies the database to the folder `path`, which must not exist, on the same disk. The copy has all earlier
+    /// writes. Table files never change, so both databases share them. The copy needs disk space only for files that
+    /// this database removes later. Blocks until the data are on disk.
     ///
     /// # Errors
     /// [`StoreError::Flush`]. There is no copy then.
     pub fn checkpoint(&self, path: &Path) -> Result<(), StoreError> {
-        // Waits until no group is being replaced, because the copy would lack the table files that are not installed yet.
+        // Waits until no group is being replaced, because the copy would lack the table files that are not installed
+        // yet.
         let _guard = self.inner.install_lock.write();
         // RocksDB would flush as well, but then the counters would not be updated.
         self.flush()?;
@@ -221,7 +238,8 @@ impl DataDb {
         created.map_err(|error| StoreError::Flush(error.into()))
     }
 
-    /// Creates a database from the table files in folder `path`, even if other files are missing. Blocks until the data are on disk.
+    /// Creates a database from the table files in folder `path`, even if other files are missing. Blocks until the data
+    /// are on disk.
     ///
     /// # Errors
     /// [`OpenError::Engine`].
@@ -230,14 +248,14 @@ impl DataDb {
         repaired.map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
     }
 
-    /// Records that the messages of a channel below sequence `first_seq` were removed. Call it after writing the batch that removes them. From the next
-    /// flush on, compactions drop their index rows.
+    /// Records that the messages of a channel below sequence `first_seq` were removed. Call it after writing the batch
+    /// that removes them. From the next flush on, compactions drop their index rows.
     pub fn record_trim(&self, bucket: Bucket, channel: ChannelNumber, first_seq: u64) {
         self.inner.index_gc.record_trim(bucket, channel, first_seq);
     }
 
-    /// Rewrites the files with keys in `from..to`, to free the space of removed rows. Blocks until this is done. Flushes and other compactions
-    /// continue.
+    /// Rewrites the files with keys in `from..to`, to free the space of removed rows. Blocks until this is done.
+    /// Flushes and other compactions continue.
     pub fn compact(&self, cf: Cf, from: &[u8], to: &[u8]) {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
@@ -260,7 +278,8 @@ impl DataDb {
     #[must_use]
     pub fn stats(&self) -> DataStats {
         let sum = |name: &str| {
-            let per_family = |cf| self.inner.db.property_int_value_cf(self.cf_handle(cf), name).ok().flatten().unwrap_or(0);
+            let per_family =
+                |cf| self.inner.db.property_int_value_cf(self.cf_handle(cf), name).ok().flatten().unwrap_or(0);
             Cf::ALL.into_iter().map(per_family).sum()
         };
         let files_bytes = sum("rocksdb.live-sst-files-size");
@@ -273,8 +292,8 @@ impl DataDb {
         }
     }
 
-    /// Size of the files at the last call of [`DataDb::stats`], plus the size of received snapshots that are not installed yet. Shows the progress of a
-    /// new node that copies the data. Never blocks. Unit: bytes.
+    /// Size of the files at the last call of [`DataDb::stats`], plus the size of received snapshots that are not
+    /// installed yet. Shows the progress of a new node that copies the data. Never blocks. Unit: bytes.
     pub fn stored_and_staged_bytes(&self) -> u64 {
         self.inner.files_bytes.load(Ordering::Relaxed) + self.inner.staged_bytes.load(Ordering::Relaxed)
     }
@@ -367,7 +386,11 @@ mod tests {
         }
         // Compactions are needed, but none runs.
         db.inner.db.cancel_all_background_work(true);
-        set(&[("level0_file_num_compaction_trigger", "2"), ("level0_slowdown_writes_trigger", "2"), ("level0_stop_writes_trigger", "3")]);
+        set(&[
+            ("level0_file_num_compaction_trigger", "2"),
+            ("level0_slowdown_writes_trigger", "2"),
+            ("level0_stop_writes_trigger", "3"),
+        ]);
         set(&[("disable_auto_compactions", "false")]);
         assert!(db.is_write_stalled(), "the next write would wait for a compaction");
         set(&[("level0_stop_writes_trigger", "36"), ("level0_slowdown_writes_trigger", "20")]);
@@ -377,7 +400,8 @@ mod tests {
     #[test]
     fn indexes_and_filters_stay_within_the_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let (options, key) = (Options::new(64 << 10), |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
+        let (options, key) =
+            (Options::new(64 << 10), |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
         let db = DataDb::open(dir.path(), &options).unwrap();
         let mut batch = Batch::new();
         (0..300_000).for_each(|number| batch.put(Cf::Meta, key(number), b"row"));
@@ -386,13 +410,16 @@ mod tests {
         for number in (0..300_000).step_by(499) {
             // A row whose index or filter is not cached must not look absent.
             assert!(!matches!(db.memory_only().get(Cf::Meta, key(number)), Ok(None)));
-            assert!(
-                !matches!(db.memory_only().range(Cf::Meta, key(number), [0xff; 9], Direction::Forward, 1), Ok(rows) if rows.is_empty())
-            );
+            assert!(!matches!(db.memory_only().range(Cf::Meta, key(number), [0xff; 9], Direction::Forward, 1),
+                    Ok(rows) if rows.is_empty()));
             assert!(db.get(Cf::Meta, key(number)).unwrap().is_some());
         }
-        let reader_bytes =
-            db.inner.db.property_int_value_cf(db.cf_handle(Cf::Meta), "rocksdb.estimate-table-readers-mem").unwrap().unwrap();
+        let reader_bytes = db
+            .inner
+            .db
+            .property_int_value_cf(db.cf_handle(Cf::Meta), "rocksdb.estimate-table-readers-mem")
+            .unwrap()
+            .unwrap();
         let used = reader_bytes + options.cache.get_usage() as u64;
         assert!(used < 128 << 10, "{used} bytes are used, and the filter alone has 375,000");
     }

@@ -36,8 +36,10 @@ pub enum OpenError {
         #[source]
         source: EngineError,
     },
-    /// Synced data cannot be read any more. Nothing is repaired: the operator has to restore the data, or to accept the loss.
-    #[error("raft log in {}: {what}. Restore the folder; or, if it is lost for good, start once with `storage.acceptLogLoss: {accept_token}`: messages that only the log had are gone then", folder.display())]
+    /// Synced data cannot be read any more. Nothing is repaired: the operator has to restore the data, or to accept the
+    /// loss.
+    #[error("raft log in {}: {what}. Restore the folder; or, if it is lost for good, start once with \
+        `storage.acceptLogLoss: {accept_token}`: messages that only the log had are gone then", folder.display())]
     LogLoss {
         folder: PathBuf,
         /// Description and position of the missing data.
@@ -47,7 +49,8 @@ pub enum OpenError {
     },
     /// The database was written by a program with another key format.
     #[error(
-        "database {path} has key format {found}, this program knows {supported}: use the program that wrote it, or another data folder"
+        "database {path} has key format {found}, this program knows {supported}: use the program that wrote it, or \
+         another data folder"
     )]
     FormatMismatch {
         path: PathBuf,

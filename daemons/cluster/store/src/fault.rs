@@ -1,7 +1,7 @@
 //! Fault injection for the I/O calls on which durability depends.
 //!
-//! Production uses [`NoFaults`], and tests pass an implementation that fails. A fault at [`IoPoint::LogSync`] comes after the data were written. So
-//! the caller must treat the outcome as unknown, as with a real failed sync.
+//! Production uses [`NoFaults`], and tests pass an implementation that fails. A fault at [`IoPoint::LogSync`] comes
+//! after the data were written. So the caller must treat the outcome as unknown, as with a real failed sync.
 
 use std::io;
 

@@ -1,5 +1,6 @@
-//! Drops index rows of removed messages. Finding these rows during the removal would require reading each message, so a later compaction drops them
-//! instead. Readers always check the first sequence number of a channel before they use an index row, so leftover rows do no harm.
+//! Drops index rows of removed messages. Finding these rows during the removal would require reading each message, so a
+//! later compaction drops them instead. Readers always check the first sequence number of a channel before they use an
+//! index row, so leftover rows do no harm.
 
 use std::collections::HashMap;
 use std::ffi::CStr;
@@ -22,8 +23,8 @@ pub(crate) struct IndexGc(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    /// Trimmed channels as of the last flush. After a crash the log is replayed from there, so the index rows of messages that were trimmed later are
-    /// still needed.
+    /// Trimmed channels as of the last flush. After a crash the log is replayed from there, so the index rows of
+    /// messages that were trimmed later are still needed.
     durable_trims: Mutex<Arc<FirstSeqByChannel>>,
     /// Channels that were trimmed since the last flush.
     pending_trims: Mutex<Vec<((Bucket, ChannelNumber), u64)>>,
@@ -37,8 +38,8 @@ impl IndexGc {
         self.0.pending_trims.lock().push(((bucket, channel), first_seq));
     }
 
-    /// Keeps the index rows of messages that are trimmed from now on, until the result is dropped. Compaction filters ignore snapshots, so a reader
-    /// of a snapshot calls this before it takes the snapshot.
+    /// Keeps the index rows of messages that are trimmed from now on, until the result is dropped. Compaction filters
+    /// ignore snapshots, so a reader of a snapshot calls this before it takes the snapshot.
     pub(crate) fn freeze(&self) -> impl Sized + use<> {
         Arc::clone(&self.0.freeze_refs)
     }
@@ -87,7 +88,9 @@ pub(crate) struct IndexFilter(Arc<FirstSeqByChannel>);
 impl IndexFilter {
     fn is_garbage(&self, key: &[u8], value: &[u8]) -> bool {
         let message = if self.0.is_empty() { None } else { indexed_message(key, value) };
-        message.is_some_and(|MessageRef { bucket, channel, seq }| self.0.get(&(bucket, channel)).is_some_and(|first_seq| seq < *first_seq))
+        message.is_some_and(|MessageRef { bucket, channel, seq }| {
+            self.0.get(&(bucket, channel)).is_some_and(|first_seq| seq < *first_seq)
+        })
     }
 }
 
@@ -120,7 +123,8 @@ mod tests {
                 filter.is_garbage(&idx_message_id(bucket, 5), &location(seq)),
                 filter.is_garbage(&idx_tombstone(bucket, channel, seq), &[0; 8]),
                 filter.is_garbage(&idx_edited(bucket, channel, 99), &seq.to_be_bytes()),
-                // The newest message of a user shows what the user has read, so its index row is kept after the message is removed.
+                // The newest message of a user shows what the user has read, so its index row is kept after the message
+                // is removed.
                 filter.is_garbage(&idx_sender_seq(bucket, channel, 9), &seq.to_be_bytes()),
             ]
         };

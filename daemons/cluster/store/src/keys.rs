@@ -1,8 +1,9 @@
 //! Formats of all keys in both databases (`docs/storage.md` §1).
 //!
-//! All integers are big endian and of fixed width, and come first, so that keys are sorted by their fields. Each data key begins with the bucket. So
-//! the data of a shard are a few contiguous ranges, which snapshots, moves and backups require. No key contains a node id. Golden vectors:
-//! `testdata/keys/v2`. In format 1 the key by client number had no payload hash. No release wrote format 1, so such a database is refused.
+//! All integers are big endian and of fixed width, and come first, so that keys are sorted by their fields. Each data
+//! key begins with the bucket. So the data of a shard are a few contiguous ranges, which snapshots, moves and backups
+//! require. No key contains a node id. Golden vectors: `testdata/keys/v2`. In format 1 the key by client number had no
+//! payload hash. No release wrote format 1, so such a database is refused.
 
 use wk_types::Bucket;
 pub use wk_types::hash::hash_payload;
@@ -25,7 +26,8 @@ impl std::fmt::Display for GroupId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChannelNumber(pub u64);
 
-/// Hashes in the key of an index row by client number. The payload is included, because the same number with another payload is another message.
+/// Hashes in the key of an index row by client number. The payload is included, because the same number with another
+/// payload is another message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClientMsgHash {
     /// [`hash64`] of sender and client number.
@@ -74,8 +76,12 @@ pub enum SysKind {
 
 impl SysKind {
     fn from_byte(byte: u8) -> Option<Self> {
-        let group_kinds = [Self::Applied, Self::Allocator, Self::Cursors, Self::JournalHeads, Self::RemovedSeqMax, Self::Restores];
-        group_kinds.into_iter().chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members]).find(|kind| *kind as u8 == byte)
+        let group_kinds =
+            [Self::Applied, Self::Allocator, Self::Cursors, Self::JournalHeads, Self::RemovedSeqMax, Self::Restores];
+        group_kinds
+            .into_iter()
+            .chain([Self::Format, Self::Identity, Self::PendingInstall, Self::Members])
+            .find(|kind| *kind as u8 == byte)
     }
 }
 
@@ -86,7 +92,8 @@ const IDX_SENDER_SEQ: u8 = 4;
 const IDX_TOMBSTONE: u8 = 5;
 const IDX_EDITED: u8 = 6;
 
-/// Length of the common prefix of all keys with one client number: bucket, kind, channel number, hash of sender and number. Unit: bytes.
+/// Length of the common prefix of all keys with one client number: bucket, kind, channel number, hash of sender and
+/// number. Unit: bytes.
 const IDX_CLIENT_MSG_PREFIX_BYTES: usize = 19;
 /// Length of a key by client number: the prefix and the hash of the payload. Unit: bytes.
 pub const IDX_CLIENT_MSG_NO_BYTES: usize = IDX_CLIENT_MSG_PREFIX_BYTES + 8;
@@ -151,34 +158,44 @@ pub fn idx_message_id(bucket: Bucket, message_id: i64) -> [u8; 11] {
 /// Key of the index row (sender, client message number, payload) → sequence number.
 pub fn idx_client_msg_no(bucket: Bucket, channel: ChannelNumber, hash: ClientMsgHash) -> [u8; IDX_CLIENT_MSG_NO_BYTES] {
     let mut key = [0; IDX_CLIENT_MSG_NO_BYTES];
-    Writer(&mut key).u16(bucket.index()).u8(IDX_CLIENT_MSG_NO).u64(channel.0).u64(hash.msg_no_hash).u64(hash.payload_hash);
+    Writer(&mut key)
+        .u16(bucket.index())
+        .u8(IDX_CLIENT_MSG_NO)
+        .u64(channel.0)
+        .u64(hash.msg_no_hash)
+        .u64(hash.payload_hash);
     key
 }
 
 /// Prefix of the keys of all messages with one client number. `msg_no_hash`: [`ClientMsgHash::msg_no_hash`].
-pub fn idx_client_msg_no_prefix(bucket: Bucket, channel: ChannelNumber, msg_no_hash: u64) -> [u8; IDX_CLIENT_MSG_PREFIX_BYTES] {
+pub fn idx_client_msg_no_prefix(
+    bucket: Bucket,
+    channel: ChannelNumber,
+    msg_no_hash: u64,
+) -> [u8; IDX_CLIENT_MSG_PREFIX_BYTES] {
     let mut key = [0; IDX_CLIENT_MSG_PREFIX_BYTES];
     Writer(&mut key).u16(bucket.index()).u8(IDX_CLIENT_MSG_NO).u64(channel.0).u64(msg_no_hash);
     key
 }
 
-/// Key of the index row with the newest sequence number of a sender, for senders that are not in the `chan` row. `sender_hash`: [`hash_uid`].
+/// Key of the index row with the newest sequence number of a sender, for senders that are not in the `chan` row.
+/// `sender_hash`: [`hash_uid`].
 pub fn idx_sender_seq(bucket: Bucket, channel: ChannelNumber, sender_hash: u64) -> [u8; 19] {
     let mut key = [0; 19];
     Writer(&mut key).u16(bucket.index()).u8(IDX_SENDER_SEQ).u64(channel.0).u64(sender_hash);
     key
 }
 
-/// Key of the index row for sequence numbers without a message. `seq`: the last sequence number that the row covers. The value shows whether the row
-/// also covers earlier numbers.
+/// Key of the index row for sequence numbers without a message. `seq`: the last sequence number that the row covers.
+/// The value shows whether the row also covers earlier numbers.
 pub fn idx_tombstone(bucket: Bucket, channel: ChannelNumber, seq: u64) -> [u8; 19] {
     let mut key = [0; 19];
     Writer(&mut key).u16(bucket.index()).u8(IDX_TOMBSTONE).u64(channel.0).u64(seq);
     key
 }
 
-/// Key of the index row that maps the time of a message's last edit to its sequence number. Each edited message has one such row. `time_ms` is in ms
-/// since 1970, and differs for each message of the channel.
+/// Key of the index row that maps the time of a message's last edit to its sequence number. Each edited message has one
+/// such row. `time_ms` is in ms since 1970, and differs for each message of the channel.
 pub fn idx_edited(bucket: Bucket, channel: ChannelNumber, time_ms: i64) -> [u8; 19] {
     let mut key = [0; 19];
     Writer(&mut key).u16(bucket.index()).u8(IDX_EDITED).u64(channel.0).u64(time_ms.cast_unsigned());
@@ -202,12 +219,15 @@ pub(crate) struct MessageRef {
     pub(crate) seq: u64,
 }
 
-/// Finds the message to which an index row belongs. `None`: the row belongs to a sender rather than to a message, or cannot be decoded.
+/// Finds the message to which an index row belongs. `None`: the row belongs to a sender rather than to a message, or
+/// cannot be decoded.
 pub(crate) fn indexed_message(key: &[u8], value: &[u8]) -> Option<MessageRef> {
     let mut value = Reader(value);
     let (bucket, channel, seq) = match idx_decode(key)? {
         IdxKey::MessageId { bucket, .. } => (bucket, ChannelNumber(value.u64()?), value.u64()?),
-        IdxKey::ClientMsgNo { bucket, channel, .. } | IdxKey::Edited { bucket, channel, .. } => (bucket, channel, value.u64()?),
+        IdxKey::ClientMsgNo { bucket, channel, .. } | IdxKey::Edited { bucket, channel, .. } => {
+            (bucket, channel, value.u64()?)
+        }
         IdxKey::Tombstone { bucket, channel, seq } => (bucket, channel, seq),
         IdxKey::SenderSeq { .. } => return None,
     };
@@ -262,7 +282,11 @@ pub fn idx_decode(key: &[u8]) -> Option<IdxKey> {
         IDX_MESSAGE_ID => IdxKey::MessageId { bucket, message_id: key.u64()?.cast_signed() },
         IDX_CLIENT_MSG_NO => {
             let channel = ChannelNumber(key.u64()?);
-            IdxKey::ClientMsgNo { bucket, channel, hash: ClientMsgHash { msg_no_hash: key.u64()?, payload_hash: key.u64()? } }
+            IdxKey::ClientMsgNo {
+                bucket,
+                channel,
+                hash: ClientMsgHash { msg_no_hash: key.u64()?, payload_hash: key.u64()? },
+            }
         }
         IDX_SENDER_SEQ => IdxKey::SenderSeq { bucket, channel: ChannelNumber(key.u64()?), sender_hash: key.u64()? },
         IDX_TOMBSTONE => IdxKey::Tombstone { bucket, channel: ChannelNumber(key.u64()?), seq: key.u64()? },
@@ -326,8 +350,8 @@ pub fn raft_meta_decode(key: &[u8]) -> Option<(GroupId, u8)> {
     key.finish(fields)
 }
 
-/// Smallest key after all keys with this prefix: the exclusive end of a prefix range. If all bytes are 0xff, there is no such key. Then the result
-/// has more 0xff bytes than any real key.
+/// Smallest key after all keys with this prefix: the exclusive end of a prefix range. If all bytes are 0xff, there is
+/// no such key. Then the result has more 0xff bytes than any real key.
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.last_mut() {
@@ -340,8 +364,8 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     vec![u8::MAX; 64]
 }
 
-/// Stable 64-bit hash of a list of parts: FNV-1a over length and bytes of each part, then a final mix. It is part of keys on disk, so it must never
-/// change. Collisions are possible, so callers must check the row.
+/// Stable 64-bit hash of a list of parts: FNV-1a over length and bytes of each part, then a final mix. It is part of
+/// keys on disk, so it must never change. Collisions are possible, so callers must check the row.
 pub fn hash64(parts: &[&[u8]]) -> u64 {
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
     let mut absorb = |byte: u8| hash = (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3);
@@ -352,7 +376,8 @@ pub fn hash64(parts: &[&[u8]]) -> u64 {
     mix(hash)
 }
 
-/// Stable 64-bit hash of a uid, fast enough for every message. It is part of keys and rows on disk, so it must never change.
+/// Stable 64-bit hash of a uid, fast enough for every message. It is part of keys and rows on disk, so it must never
+/// change.
 pub fn hash_uid(uid: &str) -> u64 {
     hash_payload(uid.as_bytes())
 }

@@ -1,22 +1,23 @@
 //! Storage: the only user of RocksDB.
 //!
-//! Each node has two databases (`docs/storage.md`). [`RaftDb`] has the raft logs of all groups. One [`LogWriter`] thread makes all writes to it, and
-//! combines the queued ones into a single synced batch. [`DataDb`] has the state machines. It needs no write-ahead log, because the raft log serves
-//! that purpose: after a crash the state is that of the last flush, and consensus replays the rest.
+//! Each node has two databases (`docs/storage.md`). [`RaftDb`] has the raft logs of all groups. One [`LogWriter`]
+//! thread makes all writes to it, and combines the queued ones into a single synced batch. [`DataDb`] has the state
+//! machines. It needs no write-ahead log, because the raft log serves that purpose: after a crash the state is that of
+//! the last flush, and consensus replays the rest.
 //!
-//! Parts: [`keys`] (pure: every key of both databases), [`DataDb`] and [`RaftDb`] (blocking calls, each a memtable insert or a point read),
-//! [`LogWriter`] (one thread, which calls back when an item is written).
+//! Parts: [`keys`] (pure: every key of both databases), [`DataDb`] and [`RaftDb`] (blocking calls, each a memtable
+//! insert or a point read), [`LogWriter`] (one thread, which calls back when an item is written).
 //!
 //! Invariants:
 //! - the rows of one `Batch` become visible and durable together, across column families (atomic flush);
 //! - log items of one group reach the disk in the order in which they were queued, votes included;
 //! - a callback gets `Ok` only after the data are on disk;
-//! - each log batch is synced before the next is written, so a power failure can only leave the last one incomplete. Any other damage prevents the
-//!   database from opening ([`OpenError::LogLoss`]);
+//! - each log batch is synced before the next is written, so a power failure can only leave the last one incomplete.
+//!   Any other damage prevents the database from opening ([`OpenError::LogLoss`]);
 //! - after the first failed write or sync of the log nothing more is written, and the fatal handler ends the process.
 //!
-//! Absent on purpose: knowledge of raft (entries and votes are opaque bytes here), the format of rows (the state machines define it), retries of
-//! failed writes (a failed sync may have dropped dirty pages).
+//! Absent on purpose: knowledge of raft (entries and votes are opaque bytes here), the format of rows (the state
+//! machines define it), retries of failed writes (a failed sync may have dropped dirty pages).
 
 mod batch;
 mod cf;

@@ -17,8 +17,8 @@ pub enum MetaTag {
     Purged = 3,
     /// Known defects of this node's replica of the group.
     Defects = 4,
-    /// Only for group 0: a time later than the timestamp of every existing message id. After a downgrade, the earlier release creates new ids from
-    /// this time on. Unit: ms since 1970.
+    /// Only for group 0: a time later than the timestamp of every existing message id. After a downgrade, the earlier
+    /// release creates new ids from this time on. Unit: ms since 1970.
     IdCeiling = 16,
     /// Only for group 0: leases of processes that create message ids.
     IdLanes = 17,
@@ -26,7 +26,8 @@ pub enum MetaTag {
 
 impl MetaTag {
     /// All tags.
-    pub const ALL: [Self; 6] = [Self::Vote, Self::Committed, Self::Purged, Self::Defects, Self::IdCeiling, Self::IdLanes];
+    pub const ALL: [Self; 6] =
+        [Self::Vote, Self::Committed, Self::Purged, Self::Defects, Self::IdCeiling, Self::IdLanes];
 }
 
 /// Change to the log of one group. The parts are applied in this order: `remove`, `entries`, `meta`.
@@ -39,8 +40,8 @@ pub struct LogWrite {
     pub entries: Vec<(u64, Bytes)>,
     /// Meta values to write. An empty value removes the row.
     pub meta: Vec<(MetaTag, Bytes)>,
-    /// Whether the change must be synced before its callback runs. A lazy change is written with the next synced one, or after
-    /// [`crate::limits::WRITER_LAZY_DELAY_MAX`].
+    /// Whether the change must be synced before its callback runs. A lazy change is written with the next synced one,
+    /// or after [`crate::limits::WRITER_LAZY_DELAY_MAX`].
     pub durability: Durability,
 }
 
@@ -67,7 +68,8 @@ impl LogWrite {
     }
 }
 
-/// Called on the writer thread with the outcome: after the change was written (and synced), or after the writer has stopped. Must not block.
+/// Called on the writer thread with the outcome: after the change was written (and synced), or after the writer has
+/// stopped. Must not block.
 pub type LogCallback = Box<dyn FnOnce(Result<(), StoreError>) + Send>;
 
 /// Change in the queue of the writer, with its callback.
@@ -92,19 +94,22 @@ pub struct LogBounds {
 
 /// Stores the logs of all groups. Implemented by [`crate::RaftDb`], and for tests by [`crate::MemoryLog`].
 pub trait LogBackend: Send + Sync + std::fmt::Debug + 'static {
-    /// Writes all changes as one atomic batch. With [`Durability::Synced`] they are on disk when this returns. Only the writer thread calls this.
+    /// Writes all changes as one atomic batch. With [`Durability::Synced`] they are on disk when this returns. Only the
+    /// writer thread calls this.
     ///
     /// # Errors
     /// [`StoreError::Write`], [`StoreError::Sync`]: the outcome is unknown, and the process must end.
     fn write(&self, writes: &[&LogWrite], durability: Durability) -> Result<(), StoreError>;
 
-    /// Entries with `from <= index < to`, in order. Their total size is at most `bytes_max`, but the first entry is always returned.
+    /// Entries with `from <= index < to`, in order. Their total size is at most `bytes_max`, but the first entry is
+    /// always returned.
     ///
     /// # Errors
     /// [`StoreError::Read`].
     fn entries(&self, group: GroupId, from: u64, to: u64, bytes_max: usize) -> Result<Vec<(u64, Bytes)>, StoreError>;
 
-    /// Smallest and largest stored index, not below `from`. `None`: there are no entries. `from` allows the database to skip purged entries.
+    /// Smallest and largest stored index, not below `from`. `None`: there are no entries. `from` allows the database to
+    /// skip purged entries.
     ///
     /// # Errors
     /// [`StoreError::Read`].

@@ -1,7 +1,8 @@
 //! In-memory log database for tests. In a simulated crash it loses data that were not synced.
 //!
-//! Reads see all writes. [`MemoryLog::crash`] returns the log that a restarted process would find: all synced data, plus as many of the oldest
-//! unsynced batches as the caller chooses. A real device also keeps a prefix of the unsynced writes.
+//! Reads see all writes. [`MemoryLog::crash`] returns the log that a restarted process would find: all synced data,
+//! plus as many of the oldest unsynced batches as the caller chooses. A real device also keeps a prefix of the unsynced
+//! writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ struct State {
 impl State {
     fn apply(&mut self, write: &LogWrite) {
         if let Some(range) = &write.remove {
-            let keys: Vec<_> = self.entries.range((write.group, range.start)..(write.group, range.end)).map(|(key, _)| *key).collect();
+            let keys: Vec<_> =
+                self.entries.range((write.group, range.start)..(write.group, range.end)).map(|(key, _)| *key).collect();
             for key in keys {
                 self.entries.remove(&key);
             }
@@ -80,7 +82,8 @@ impl MemoryLog {
         self.inner.lock().syncs
     }
 
-    /// The log after a crash: the synced state, and the first `unsynced_kept` unsynced batches. The original log does not change.
+    /// The log after a crash: the synced state, and the first `unsynced_kept` unsynced batches. The original log does
+    /// not change.
     #[must_use]
     pub fn crash(&self, unsynced_kept: usize) -> Self {
         let inner = self.inner.lock();

@@ -36,8 +36,8 @@ pub struct RaftDb {
 }
 
 impl RaftDb {
-    /// Opens or creates the database in folder `path`, and replays its write-ahead log. An incomplete record at the end, as after a power failure, is
-    /// removed.
+    /// Opens or creates the database in folder `path`, and replays its write-ahead log. An incomplete record at the
+    /// end, as after a power failure, is removed.
     ///
     /// # Errors
     /// [`OpenError`]: folder, lock, corruption, or [`OpenError::LogLoss`].
@@ -52,7 +52,8 @@ impl RaftDb {
         recovery::has_log(path)
     }
 
-    /// Creates the error for a log in folder `path` that is missing or ends too early. `what`: description of the problem.
+    /// Creates the error for a log in folder `path` that is missing or ends too early. `what`: description of the
+    /// problem.
     pub fn missing_log_error(path: &Path, what: String) -> OpenError {
         recovery::missing_log_error(path, what)
     }
@@ -62,7 +63,8 @@ impl RaftDb {
         recovery::is_loss_accepted(path, options)
     }
 
-    /// Groups that have a vote, a purge position or a committed id, in ascending order. These are the groups with data on this node.
+    /// Groups that have a vote, a purge position or a committed id, in ascending order. These are the groups with data
+    /// on this node.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -81,7 +83,8 @@ impl RaftDb {
         Ok(groups)
     }
 
-    /// Flushes memtables to files, so that the next start has no write-ahead log to replay. Blocks until the data are on disk.
+    /// Flushes memtables to files, so that the next start has no write-ahead log to replay. Blocks until the data are
+    /// on disk.
     ///
     /// # Errors
     /// [`StoreError::Flush`]. The write-ahead log still has all data then.
@@ -93,10 +96,14 @@ impl RaftDb {
     }
 
     pub fn stats(&self) -> LogStats {
-        let property =
-            |family: &str, name: &str| self.inner.db.property_int_value_cf(self.cf_handle(family), name).ok().flatten().unwrap_or(0);
+        let property = |family: &str, name: &str| {
+            self.inner.db.property_int_value_cf(self.cf_handle(family), name).ok().flatten().unwrap_or(0)
+        };
         let sum = |name: &str| property(rocksdb_options::LOG_CF, name) + property(rocksdb_options::RAFT_META_CF, name);
-        LogStats { files_bytes: sum("rocksdb.live-sst-files-size"), memtables_bytes: sum("rocksdb.cur-size-all-mem-tables") }
+        LogStats {
+            files_bytes: sum("rocksdb.live-sst-files-size"),
+            memtables_bytes: sum("rocksdb.cur-size-all-mem-tables"),
+        }
     }
 
     fn cf_handle(&self, name: &str) -> &rocksdb::ColumnFamily {
@@ -149,7 +156,10 @@ impl LogBackend for RaftDb {
         if from >= to {
             return Ok(entries);
         }
-        let mut rows = self.inner.db.raw_iterator_cf_opt(self.cf_handle(rocksdb_options::LOG_CF), Self::range_options(group, from, to));
+        let mut rows = self
+            .inner
+            .db
+            .raw_iterator_cf_opt(self.cf_handle(rocksdb_options::LOG_CF), Self::range_options(group, from, to));
         rows.seek_to_first();
         let mut bytes = 0;
         while let Some((key, value)) = rows.item() {
@@ -181,12 +191,16 @@ impl LogBackend for RaftDb {
 
     fn meta(&self, group: GroupId, tag: MetaTag) -> Result<Option<Bytes>, StoreError> {
         self.check_fault(IoPoint::Read, StoreError::Read)?;
-        let row = self.inner.db.get_pinned_cf(self.cf_handle(rocksdb_options::RAFT_META_CF), keys::raft_meta(group, tag as u8));
+        let row = self
+            .inner
+            .db
+            .get_pinned_cf(self.cf_handle(rocksdb_options::RAFT_META_CF), keys::raft_meta(group, tag as u8));
         let row = row.map_err(|error| StoreError::Read(error.into()))?;
         Ok(row.map(|row| Bytes::copy_from_slice(&row)))
     }
 
-    /// The estimate covers only table files. It is complete right after the database is opened, because all entries are in files then.
+    /// The estimate covers only table files. It is complete right after the database is opened, because all entries are
+    /// in files then.
     fn bytes_since(&self, group: GroupId, from: u64) -> u64 {
         let (from, to) = (keys::log(group, from), keys::log(group, u64::MAX));
         self.inner

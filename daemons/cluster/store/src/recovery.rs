@@ -1,8 +1,9 @@
-//! Opens `raftdb` after a crash. An incomplete record at the end, as after a power failure, is removed. If any other data are missing, the operator
-//! must decide what to do.
+//! Opens `raftdb` after a crash. An incomplete record at the end, as after a power failure, is removed. If any other
+//! data are missing, the operator must decide what to do.
 //!
-//! [`crate::wal`] checks the files. This module acts on the result, and lets RocksDB replay the rest in its strictest mode. RocksDB stores the size
-//! of each closed log file in its manifest, so it also refuses missing or shortened files.
+//! [`crate::wal`] checks the files. This module acts on the result, and lets RocksDB replay the rest in its strictest
+//! mode. RocksDB stores the size of each closed log file in its manifest, so it also refuses missing or shortened
+//! files.
 
 use std::fs::{self, File};
 use std::io;
@@ -48,12 +49,18 @@ enum Repair {
 }
 
 pub(crate) fn open(path: &Path, options: &Options) -> Result<Db, OpenError> {
-    let repair = if options.accepted_loss == ACCEPT_ALL_LOSS { Repair::Discarded } else { repair_wal(path, options, CheckDepth::Framing)? };
+    let repair = if options.accepted_loss == ACCEPT_ALL_LOSS {
+        Repair::Discarded
+    } else {
+        repair_wal(path, options, CheckDepth::Framing)?
+    };
     match open_strict(path, options, repair) {
-        Err(error) if error.kind() == ErrorKind::Corruption => match repair_wal(path, options, CheckDepth::Checksums)? {
-            Repair::NotNeeded => open_after_missing_wal(path, options, &error),
-            repair => open_strict(path, options, repair).map_err(|error| engine_error(path, error)),
-        },
+        Err(error) if error.kind() == ErrorKind::Corruption => {
+            match repair_wal(path, options, CheckDepth::Checksums)? {
+                Repair::NotNeeded => open_after_missing_wal(path, options, &error),
+                repair => open_strict(path, options, repair).map_err(|error| engine_error(path, error)),
+            }
+        }
         other => other.map_err(|error| engine_error(path, error)),
     }
 }
@@ -69,7 +76,8 @@ fn open_strict(path: &Path, options: &Options, repair: Repair) -> Result<Db, roc
     Db::open_cf_descriptors(&db, path, rocksdb_options::raft_families())
 }
 
-/// Removes an incomplete record at the end, and the parts whose loss the operator has accepted. Any other damage is an error.
+/// Removes an incomplete record at the end, and the parts whose loss the operator has accepted. Any other damage is an
+/// error.
 fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<Repair, OpenError> {
     let io_error = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
     let mut repair = Repair::NotNeeded;
@@ -84,7 +92,8 @@ fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<R
             // A problem found by the quick check is confirmed by the thorough one.
             Some(_) if depth == CheckDepth::Framing => depth = CheckDepth::Checksums,
             Some(WalFault::Torn { position, bytes }) => {
-                tracing::warn!(folder = %path.display(), %position, bytes, "raft log ends in a torn record, as after a power cut: cut off, it was not acknowledged");
+                tracing::warn!(folder = %path.display(), %position, bytes,
+                    "raft log ends in a torn record, as after a power cut: cut off, it was not acknowledged");
                 truncate(&path.join(&position.file), position.offset).map_err(io_error)?;
                 repair = Repair::Truncated;
             }
@@ -96,12 +105,12 @@ fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<R
     }
 }
 
-/// Handles a database that RocksDB calls corrupt although every log record is valid: a closed log file is missing or too short, or the problem is not
-/// in the log.
+/// Handles a database that RocksDB calls corrupt although every log record is valid: a closed log file is missing or
+/// too short, or the problem is not in the log.
 fn open_after_missing_wal(path: &Path, options: &Options, error: &rocksdb::Error) -> Result<Db, OpenError> {
     let io_error = |error: io::Error| OpenError::Engine { path: path.into(), source: error.into() };
-    // Only the error text shows that a log file is the problem. If RocksDB changes the text, the database is still refused, but the loss cannot be
-    // accepted.
+    // Only the error text shows that a log file is the problem. If RocksDB changes the text, the database is still
+    // refused, but the loss cannot be accepted.
     if !error.as_ref().contains("WAL") {
         return Err(engine_error(path, error.clone()));
     }
@@ -111,7 +120,12 @@ fn open_after_missing_wal(path: &Path, options: &Options, error: &rocksdb::Error
     };
     let first = WalPosition { file: first.to_string_lossy().into_owned(), offset: 0 };
     let position = wal::check(&files, CheckDepth::Checksums).map_err(io_error)?.gap.unwrap_or(first);
-    discard_if_accepted(path, options, position, format!("what was stored before this place is missing ({})", error.as_ref()))?;
+    discard_if_accepted(
+        path,
+        options,
+        position,
+        format!("what was stored before this place is missing ({})", error.as_ref()),
+    )?;
     open_strict(path, options, Repair::Discarded).map_err(|error| engine_error(path, error))
 }
 
@@ -121,7 +135,8 @@ fn discard_if_accepted(path: &Path, options: &Options, position: WalPosition, wh
         let accept_token = position.to_string();
         return Err(OpenError::LogLoss { folder: path.into(), what: format!("{what}, at {position}"), accept_token });
     }
-    tracing::error!(folder = %path.display(), %position, "raft log is given up from here on, as storage.acceptLogLoss says; the files are kept as *.{DISCARDED_EXTENSION}");
+    tracing::error!(folder = %path.display(), %position, "raft log is given up from here on, as storage.acceptLogLoss \
+        says; the files are kept as *.{DISCARDED_EXTENSION}");
     discard_from(path, &position).map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
 }
 
@@ -132,7 +147,8 @@ fn truncate(file: &Path, len: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Renames the log files from `position` on. The newest file is renamed first, so that the next start still finds the damage if this is interrupted.
+/// Renames the log files from `position` on. The newest file is renamed first, so that the next start still finds the
+/// damage if this is interrupted.
 fn discard_from(folder: &Path, position: &WalPosition) -> io::Result<()> {
     let damaged = folder.join(&position.file);
     let files = wal::files(folder)?;

@@ -4,15 +4,15 @@ use std::fs::DirEntry;
 use std::path::Path;
 
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor, DBCompressionType,
-    Options as DbOptions, SliceTransform,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, ColumnFamilyDescriptor,
+    DBCompressionType, Options as DbOptions, SliceTransform,
 };
 
 use crate::cf::Cf;
 use crate::index_gc::IndexGc;
 use crate::limits::{
-    DATA_WRITE_BUFFER_BYTES, DATA_WRITE_BUFFERS, FILES_PER_OPENING_THREAD, MANIFEST_BYTES_MAX, OPENING_THREADS_MAX, RAFT_CACHE_BYTES,
-    RAFT_WAL_BYTES_MAX, RAFT_WRITE_BUFFER_BYTES, RAFT_WRITE_BUFFERS,
+    DATA_WRITE_BUFFER_BYTES, DATA_WRITE_BUFFERS, FILES_PER_OPENING_THREAD, MANIFEST_BYTES_MAX, OPENING_THREADS_MAX,
+    RAFT_CACHE_BYTES, RAFT_WAL_BYTES_MAX, RAFT_WRITE_BUFFER_BYTES, RAFT_WRITE_BUFFERS,
 };
 use crate::options::Options;
 
@@ -32,8 +32,8 @@ const ZSTD_WINDOW_BITS: i32 = -14;
 /// Part of a write buffer that is used for its bloom filter: about 10 bits for each index row.
 const IDX_MEMTABLE_BLOOM_RATIO: f64 = 0.02;
 
-/// Number of threads that open the table files of a database. RocksDB starts this many for every column family, even if there is little to open: with
-/// its default of 16, each start of a new node created 150 threads.
+/// Number of threads that open the table files of a database. RocksDB starts this many for every column family, even if
+/// there is little to open: with its default of 16, each start of a new node created 150 threads.
 fn opening_threads(files: usize) -> i32 {
     i32::try_from(files.div_ceil(FILES_PER_OPENING_THREAD)).unwrap_or(i32::MAX).clamp(1, OPENING_THREADS_MAX)
 }
@@ -118,7 +118,8 @@ fn data_family_options(cf: Cf, options: &Options) -> DbOptions {
     } else {
         family.set_compression_type(DBCompressionType::Lz4);
         family.set_bottommost_compression_type(DBCompressionType::Zstd);
-        // In a new database every compaction writes the bottommost level, so speed matters more than the last percent of size.
+        // In a new database every compaction writes the bottommost level, so speed matters more than the last percent
+        // of size.
         family.set_bottommost_compression_options(ZSTD_WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
     }
     family.set_level_compaction_dynamic_level_bytes(true);
@@ -138,7 +139,8 @@ fn data_family_options(cf: Cf, options: &Options) -> DbOptions {
     family
 }
 
-/// Options of table files whose index and filter count towards the block cache. Both are divided into small blocks, so a miss reads only one of them.
+/// Options of table files whose index and filter count towards the block cache. Both are divided into small blocks, so
+/// a miss reads only one of them.
 fn block_options(options: &Options) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&options.cache);
@@ -146,8 +148,8 @@ fn block_options(options: &Options) -> BlockBasedOptions {
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::All);
-    // COMPAT: in files of 0.3 and earlier, index and filter are single blocks of up to megabytes. They stay in the cache until a compaction replaces
-    // the file, because reading them again for a lookup would be too slow.
+    // COMPAT: in files of 0.3 and earlier, index and filter are single blocks of up to megabytes. They stay in the
+    // cache until a compaction replaces the file, because reading them again for a lookup would be too slow.
     table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
     table
 }
@@ -165,8 +167,9 @@ fn insert_hint_prefix_bytes(cf: Cf) -> usize {
     }
 }
 
-/// Creates options with which the memtable remembers the last insert position for each prefix of `prefix_bytes`. Sequential inserts of a channel or group
-/// then start at that position. A search of the whole skip list would cause a cache miss at every level.
+/// Creates options with which the memtable remembers the last insert position for each prefix of `prefix_bytes`.
+/// Sequential inserts of a channel or group then start at that position. A search of the whole skip list would cause a
+/// cache miss at every level.
 fn options_with_insert_hint(prefix_bytes: usize) -> DbOptions {
     let hint = format!("memtable_insert_with_hint_prefix_extractor=rocksdb.CappedPrefix.{prefix_bytes}");
     // Only the number in this constant text varies, and the version of RocksDB is fixed, so this cannot fail.

@@ -1,14 +1,16 @@
 //! Checks the write-ahead log of `raftdb` on disk, before RocksDB replays it.
 //!
-//! The checks of RocksDB are not sufficient. In every recovery mode it treats zeros as padding of a block, and continues after them. Depending on the
-//! mode, it either refuses all other damage, even an incomplete end after a power failure, or it silently drops the damaged record with everything
-//! after it.
+//! The checks of RocksDB are not sufficient. In every recovery mode it treats zeros as padding of a block, and
+//! continues after them. Depending on the mode, it either refuses all other damage, even an incomplete end after a
+//! power failure, or it silently drops the damaged record with everything after it.
 //!
-//! The writer syncs each batch before it writes the next one, so a power failure can only damage the last record. If another record follows a broken
-//! one, the broken one was already synced. Then this is real damage, and acknowledged data are lost.
+//! The writer syncs each batch before it writes the next one, so a power failure can only damage the last record. If
+//! another record follows a broken one, the broken one was already synced. Then this is real damage, and acknowledged
+//! data are lost.
 //!
-//! Format (RocksDB `db/log_format.h`): the log has blocks of 32 KiB. A record has one or more fragments. Each fragment except the last one of the
-//! record fills the rest of its block. A fragment has a masked CRC32C over kind and payload, the length of the payload, the kind, and the payload.
+//! Format (RocksDB `db/log_format.h`): the log has blocks of 32 KiB. A record has one or more fragments. Each fragment
+//! except the last one of the record fills the rest of its block. A fragment has a masked CRC32C over kind and payload,
+//! the length of the payload, the kind, and the payload.
 
 use std::fs::{self, File};
 use std::io;
@@ -75,8 +77,8 @@ pub(crate) enum WalFault {
 pub(crate) struct Report {
     /// First problem that was found.
     pub(crate) fault: Option<WalFault>,
-    /// First position before which sequence numbers are missing. Only with [`CheckDepth::Checksums`]. Such a gap may be harmless: RocksDB may have been deleting
-    /// log files that it did not need any more.
+    /// First position before which sequence numbers are missing. Only with [`CheckDepth::Checksums`]. Such a gap may be
+    /// harmless: RocksDB may have been deleting log files that it did not need any more.
     pub(crate) gap: Option<WalPosition>,
 }
 
@@ -193,10 +195,12 @@ impl WalFile {
 
     /// Reads `len` bytes at `offset`, or fewer at the end of the file.
     fn read_at(&mut self, offset: u64, len: usize) -> io::Result<&[u8]> {
-        let is_buffered =
-            |window: &[u8], window_offset: u64| offset >= window_offset && offset + len as u64 <= window_offset + window.len() as u64;
+        let is_buffered = |window: &[u8], window_offset: u64| {
+            offset >= window_offset && offset + len as u64 <= window_offset + window.len() as u64
+        };
         if !is_buffered(&self.window, self.window_offset) {
-            let read_len = usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(len.max(READ_CHUNK_BYTES));
+            let read_len =
+                usize::try_from(self.len.saturating_sub(offset)).unwrap_or(usize::MAX).min(len.max(READ_CHUNK_BYTES));
             let mut window = std::mem::take(&mut self.window);
             window.resize(read_len, 0);
             self.file.read_exact_at(&mut window, offset)?;
@@ -257,7 +261,8 @@ impl WalFile {
                 }
                 let missing_bytes = BATCH_HEADER_BYTES - header.len();
                 header.extend_from_slice(
-                    self.read_at(fragment.payload_offset, fragment.len.min(missing_bytes)).map_err(|error| (start, error.into()))?,
+                    self.read_at(fragment.payload_offset, fragment.len.min(missing_bytes))
+                        .map_err(|error| (start, error.into()))?,
                 );
             }
             in_record = matches!(fragment.kind, KIND_FIRST | KIND_MIDDLE);
@@ -311,7 +316,8 @@ impl WalFile {
     }
 
     fn begins_record(&mut self, fragment: Fragment) -> bool {
-        // Sequence numbers of RocksDB have at most 56 bits. This check avoids most checksum calculations for random matches.
+        // Sequence numbers of RocksDB have at most 56 bits. This check avoids most checksum calculations for random
+        // matches.
         let plausible = |header: &[u8]| batch_header(header).is_none_or(|(sequence, _)| sequence >> 56 == 0);
         matches!(fragment.kind, KIND_FULL | KIND_FIRST)
             && self.read_at(fragment.payload_offset, fragment.len.min(BATCH_HEADER_BYTES)).is_ok_and(plausible)

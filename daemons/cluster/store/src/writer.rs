@@ -1,12 +1,13 @@
 //! Group-commit thread of the log database (`docs/storage.md` §2).
 //!
-//! The thread takes all queued items, up to the limits of a batch, writes and syncs them together, and then runs the callbacks. Synced items do not
-//! wait for a timer: new items accumulate while the current batch is synced. Lazy items are written with the next synced one, or after at most
-//! [`WRITER_LAZY_DELAY_MAX`] with a sync of their own. So all batches on disk except the last one are complete. A broken batch that is followed by another
-//! one means damage, not a power failure (`wal.rs`).
+//! The thread takes all queued items, up to the limits of a batch, writes and syncs them together, and then runs the
+//! callbacks. Synced items do not wait for a timer: new items accumulate while the current batch is synced. Lazy items
+//! are written with the next synced one, or after at most [`WRITER_LAZY_DELAY_MAX`] with a sync of their own. So all
+//! batches on disk except the last one are complete. A broken batch that is followed by another one means damage, not a
+//! power failure (`wal.rs`).
 //!
-//! The queue is limited by number and size of the items. When it is full, [`LogWriter::try_submit`] refuses and [`LogWriter::submit`] waits. Both
-//! keep the order of accepted items. An empty queue accepts an item of any size.
+//! The queue is limited by number and size of the items. When it is full, [`LogWriter::try_submit`] refuses and
+//! [`LogWriter::submit`] waits. Both keep the order of accepted items. An empty queue accepts an item of any size.
 //!
 //! Callbacks must not block, and nothing else may write to the log database.
 
@@ -20,13 +21,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 use thread_priority::{
-    RealtimeThreadSchedulePolicy, ThreadPriority, ThreadPriorityValue, ThreadSchedulePolicy, set_thread_priority_and_policy,
-    thread_native_id,
+    RealtimeThreadSchedulePolicy, ThreadPriority, ThreadPriorityValue, ThreadSchedulePolicy,
+    set_thread_priority_and_policy, thread_native_id,
 };
 
 use crate::error::StoreError;
 use crate::limits::{
-    WRITER_BATCH_BYTES_MAX, WRITER_BATCH_ITEMS_MAX, WRITER_LAZY_DELAY_MAX, WRITER_QUEUE_BYTES_MAX, WRITER_QUEUE_ITEMS_MAX,
+    WRITER_BATCH_BYTES_MAX, WRITER_BATCH_ITEMS_MAX, WRITER_LAZY_DELAY_MAX, WRITER_QUEUE_BYTES_MAX,
+    WRITER_QUEUE_ITEMS_MAX,
 };
 use crate::log::{Durability, LogBackend, LogItem, LogWrite};
 
@@ -69,7 +71,8 @@ impl std::fmt::Debug for WriterOptions {
     }
 }
 
-/// Logs the failure and aborts the process. A failed sync may have dropped dirty pages, so later writes cannot be trusted.
+/// Logs the failure and aborts the process. A failed sync may have dropped dirty pages, so later writes cannot be
+/// trusted.
 pub fn abort_process(error: &StoreError) {
     let source = std::error::Error::source(error).map(ToString::to_string).unwrap_or_default();
     tracing::error!(err = %error, cause = %source, "raft log write failed, aborting");
@@ -150,7 +153,8 @@ struct Shared {
     lazy_delay_max: Duration,
 }
 
-/// Handle of the group-commit thread. Clones share it. The thread stops with [`LogWriter::stop`], or when the last clone is dropped.
+/// Handle of the group-commit thread. Clones share it. The thread stops with [`LogWriter::stop`], or when the last
+/// clone is dropped.
 #[derive(Clone)]
 pub struct LogWriter {
     shared: Arc<Shared>,
@@ -266,8 +270,9 @@ impl LogWriter {
             refused: get(&counters.refused),
             queue_items,
             queue_bytes,
-            current_write_time: write_start_micros
-                .map_or(Duration::ZERO, |start_micros| self.shared.started.elapsed().saturating_sub(Duration::from_micros(start_micros))),
+            current_write_time: write_start_micros.map_or(Duration::ZERO, |start_micros| {
+                self.shared.started.elapsed().saturating_sub(Duration::from_micros(start_micros))
+            }),
             realtime: get(&counters.realtime) != 0,
         }
     }
@@ -341,7 +346,9 @@ impl Worker {
         loop {
             let full = queue.items.len() >= self.shared.items_max || queue.bytes >= self.shared.bytes_max;
             let due = queue.lazy_deadline.is_some_and(|due| due <= Instant::now());
-            if queue.sync_items > 0 || (full || due || queue.closing || !queue.waiters.is_empty()) && !queue.items.is_empty() {
+            if queue.sync_items > 0
+                || (full || due || queue.closing || !queue.waiters.is_empty()) && !queue.items.is_empty()
+            {
                 break;
             }
             if queue.closing {
@@ -377,7 +384,8 @@ impl Worker {
         Some(items)
     }
 
-    /// Writes one batch. If that fails, the items are returned, because their callbacks must not run before the fatal handler.
+    /// Writes one batch. If that fails, the items are returned, because their callbacks must not run before the fatal
+    /// handler.
     fn write(&self, items: Vec<LogItem>) -> Result<(), (StoreError, Vec<LogItem>)> {
         let writes: Vec<&LogWrite> = items.iter().map(|item| &item.write).collect();
         let bytes: usize = writes.iter().map(|write| write.bytes()).sum();
@@ -401,7 +409,8 @@ impl Worker {
         Ok(())
     }
 
-    /// Refuses all further items, and calls the fatal handler. Callbacks run only if the handler returns, as it does in tests.
+    /// Refuses all further items, and calls the fatal handler. Callbacks run only if the handler returns, as it does in
+    /// tests.
     fn fail(&mut self, error: &StoreError, failed: Vec<LogItem>) {
         let (queued, waiters) = {
             let mut queue = self.shared.queue.lock();
@@ -421,8 +430,8 @@ impl Worker {
     }
 }
 
-/// Requests SCHED_RR priority 1, so that a busy CPU does not delay the syncs for which all clients wait. This needs CAP_SYS_NICE or an rtprio limit.
-/// Without them the thread keeps its normal priority.
+/// Requests SCHED_RR priority 1, so that a busy CPU does not delay the syncs for which all clients wait. This needs
+/// CAP_SYS_NICE or an rtprio limit. Without them the thread keeps its normal priority.
 fn raise_priority() -> bool {
     let Ok(value) = ThreadPriorityValue::try_from(1) else {
         return false;

@@ -1,8 +1,8 @@
-//! Tests a backend that refuses requests, hangs, sends broken responses, and is unreachable for more than a week. In the end, each message
-//! must have been accepted or become a dead letter, and the accepted ones must be in order.
+//! Tests a backend that refuses requests, hangs, sends broken responses, and is unreachable for more than a week. In
+//! the end, each message must have been accepted or become a dead letter, and the accepted ones must be in order.
 //!
-//! The journal consumers and the store are the real ones. The store uses the real clock. The consumers use tokio's paused clock, which does
-//! not advance during a call to the store, and otherwise jumps to the next timer.
+//! The journal consumers and the store are the real ones. The store uses the real clock. The consumers use tokio's
+//! paused clock, which does not advance during a call to the store, and otherwise jumps to the next timer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_journal::{
-    Batch, BatchLimits, Consumer, ConsumerConfig, Consumers, DeadLetterPolicy, Failure, FailureKind, FeedMetrics, Journal, Message,
-    TaskScope,
+    Batch, BatchLimits, Consumer, ConsumerConfig, Consumers, DeadLetterPolicy, Failure, FailureKind, FeedMetrics,
+    Journal, Message, TaskScope,
 };
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
@@ -64,7 +64,9 @@ impl SimulatedJournal {
         let mut locations = Vec::new();
         for ((channel, _), stored) in channels.iter().zip(reply.channels) {
             self.stored_at_s.lock().insert((stored.group, stored.index), self.now_s());
-            locations.extend(stored.message_seqs.iter().map(|seq| ((*channel).to_owned(), *seq, stored.group, stored.index)));
+            locations.extend(
+                stored.message_seqs.iter().map(|seq| ((*channel).to_owned(), *seq, stored.group, stored.index)),
+            );
         }
         self.appended.notify_waiters();
         locations
@@ -78,7 +80,13 @@ impl Journal for SimulatedJournal {
         loop {
             let appended = self.appended.notified();
             // Most reads find nothing new. Answer them without calling the store.
-            if self.stored_at_s.lock().range((request.group, request.after + 1)..(request.group + 1, 0)).next().is_none() {
+            if self
+                .stored_at_s
+                .lock()
+                .range((request.group, request.after + 1)..(request.group + 1, 0))
+                .next()
+                .is_none()
+            {
                 if timeout_at(deadline, appended).await.is_err() {
                     return Ok(pb::JournalReply { upto: request.after, ..Default::default() });
                 }
@@ -181,7 +189,10 @@ impl Consumer for FakeBackend {
             channel: Arc::clone(&channel),
             seq: stored_message.message_seq,
             id: stored_message.message.message_id,
-            timestamp_s: std::str::from_utf8(stored_message.message.payload).ok().and_then(|text| text.parse().ok()).unwrap_or(0),
+            timestamp_s: std::str::from_utf8(stored_message.message.payload)
+                .ok()
+                .and_then(|text| text.parse().ok())
+                .unwrap_or(0),
             lane: 0,
             body: stored_message.message.client_msg_no.to_owned().into(),
             change: pb::MessageChange::Unspecified,
@@ -205,7 +216,9 @@ impl Consumer for FakeBackend {
                 return failure(FailureKind::Refused, "backend answered 500");
             }
             (Behavior::Garbled, 1) => return failure(FailureKind::UnknownOutcome, "no HTTP"),
-            (Behavior::Garbled, 2) => return failure(FailureKind::UnknownOutcome, "backend answered 200 and broke off"),
+            (Behavior::Garbled, 2) => {
+                return failure(FailureKind::UnknownOutcome, "backend answered 200 and broke off");
+            }
             (Behavior::Slow, _) => sleep(Duration::from_secs(20)).await,
             (Behavior::Healthy | Behavior::Garbled, _) => {}
         }
@@ -218,7 +231,12 @@ fn consumer_settings() -> ConsumerConfig {
     let registry = wk_telemetry::Metrics::new();
     ConsumerConfig {
         batch_limits: BatchLimits { messages_max: 100, bytes_max: 4 << 20, linger: Duration::from_millis(500) },
-        dead_letter_policy: DeadLetterPolicy { refusals_max: 5, retention: WEEK, endpoint: ENDPOINT.into(), event: "msg.notify".into() },
+        dead_letter_policy: DeadLetterPolicy {
+            refusals_max: 5,
+            retention: WEEK,
+            endpoint: ENDPOINT.into(),
+            event: "msg.notify".into(),
+        },
         metrics: FeedMetrics {
             pending: registry.gauge("wk_test_pending", "Test."),
             unreadable: registry.counter("wk_test_unreadable_total", "Test."),
@@ -240,7 +258,8 @@ fn connect(socket: &std::path::Path) -> ClusterDataClient {
     ClusterDataClient::connect(TableWatch::from_channel(watch::channel(Arc::new(table)).1))
 }
 
-/// Stores messages until the backend has gone through all of [`SCHEDULE`]. Some are messages that it refuses. Returns the position of each.
+/// Stores messages until the backend has gone through all of [`SCHEDULE`]. Some are messages that it refuses. Returns
+/// the position of each.
 async fn produce_messages(journal: &SimulatedJournal) -> Vec<(String, u64, u32, u64)> {
     let (mut stored, mut id) = (Vec::new(), 0);
     let end = HOUR * (SCHEDULE[5].0 + 2);
@@ -266,7 +285,11 @@ async fn produce_messages(journal: &SimulatedJournal) -> Vec<(String, u64, u32, 
     for round in 0..60 {
         id += 1;
         let now = journal.now_s().to_string();
-        stored.extend(journal.append(&[(CHANNELS[round % CHANNELS.len()], vec![TestMessage::new(id, "ann", "", now.as_bytes())])]).await);
+        stored.extend(
+            journal
+                .append(&[(CHANNELS[round % CHANNELS.len()], vec![TestMessage::new(id, "ann", "", now.as_bytes())])])
+                .await,
+        );
         sleep(HOUR / 60).await;
     }
     stored
@@ -274,14 +297,19 @@ async fn produce_messages(journal: &SimulatedJournal) -> Vec<(String, u64, u32, 
 
 async fn list_dead_letters(journal: &SimulatedJournal) -> Vec<pb::DeadLetter> {
     let data = journal.data.clone();
-    journal.real_runtime(async move { data.dead_letters(ENDPOINT, None, 1_000).await }).await.expect("dead letters").letters
+    journal
+        .real_runtime(async move { data.dead_letters(ENDPOINT, None, 1_000).await })
+        .await
+        .expect("dead letters")
+        .letters
 }
 
 /// Whether a dead letter covers the message.
 fn is_dead_lettered(dead_letters: &[pb::DeadLetter], (channel, seq, group, index): &(String, u64, u32, u64)) -> bool {
     dead_letters.iter().any(|dead_letter| match &dead_letter.what {
         Some(What::Message(location)) => {
-            location.channel.as_ref().is_some_and(|channel_ref| channel_ref.id == *channel) && u64::from(location.seq) == *seq
+            location.channel.as_ref().is_some_and(|channel_ref| channel_ref.id == *channel)
+                && u64::from(location.seq) == *seq
         }
         Some(What::Passed(range)) => range.group == *group && range.after < *index && *index <= range.upto,
         _ => false,
@@ -320,7 +348,11 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let consumers = Consumers::new(journal.clone(), &tasks, &stop);
         let registered = consumers.register("webhook:crm").await.expect("registered");
-        let following = registered.start(backend.clone(), consumer_settings(), &TaskScope { tasks: tasks.clone(), stop: stop.clone() });
+        let following = registered.start(
+            backend.clone(),
+            consumer_settings(),
+            &TaskScope { tasks: tasks.clone(), stop: stop.clone() },
+        );
 
         let stored = produce_messages(&journal).await;
         assert_eq!(following.lag().await.expect("the lag").messages, 0, "two hours later everything is done");
@@ -328,7 +360,9 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
         let accepted: BTreeSet<_> = arrivals.iter().cloned().collect();
         let missing: Vec<_> = stored
             .iter()
-            .filter(|location| !accepted.contains(&(location.0.clone(), location.1)) && !is_dead_lettered(&dead_letters, location))
+            .filter(|location| {
+                !accepted.contains(&(location.0.clone(), location.1)) && !is_dead_lettered(&dead_letters, location)
+            })
             .collect();
         assert!(missing.is_empty(), "neither taken nor dead: {missing:?}");
         let mut last_seqs = BTreeMap::new();
@@ -337,7 +371,8 @@ fn week_long_outage_delivers_or_dead_letters_every_message() {
             assert!(seq > last, "{channel} {seq} came behind {last}");
             *last = *seq;
         }
-        let skipped_ranges = dead_letters.iter().filter(|dead_letter| matches!(dead_letter.what, Some(What::Passed(_)))).count();
+        let skipped_ranges =
+            dead_letters.iter().filter(|dead_letter| matches!(dead_letter.what, Some(What::Passed(_)))).count();
         let refused_count = dead_letters.len() - skipped_ranges;
         let requests = backend.refused_connections.load(Ordering::Relaxed);
         eprintln!(

@@ -80,11 +80,19 @@ impl ClientView {
         for (n, id) in client.alloc_ids(messages).await.into_iter().enumerate() {
             let channel_index = n % CHANNELS;
             let message = TestMessage::new(id, "ann", &format!("no{id}"), b"text");
-            let stored = client.append(append_request(&[(&channel(channel_index), vec![message])])).await.expect("an answer").remove(0);
+            let stored = client
+                .append(append_request(&[(&channel(channel_index), vec![message])]))
+                .await
+                .expect("an answer")
+                .remove(0);
             assert_eq!(stored.error, None);
             assert!(self.ids.insert(id), "id {id} came twice");
             let newest = self.seqs[channel_index].last().copied().unwrap_or(0);
-            assert!(stored.message_seqs[0] > newest, "a client that has {newest} never fetches {}", stored.message_seqs[0]);
+            assert!(
+                stored.message_seqs[0] > newest,
+                "a client that has {newest} never fetches {}",
+                stored.message_seqs[0]
+            );
             self.seqs[channel_index].insert(stored.message_seqs[0]);
         }
     }
@@ -94,7 +102,13 @@ impl ClientView {
 async fn read_all(client: &mut Client) -> Vec<pb::ReadReply> {
     let mut all = Vec::new();
     for n in 0..CHANNELS {
-        let request = pb::ReadRequest { channel: Some(group_channel(&channel(n))), first: 0, last: 0, limit: 10_000, newest: false };
+        let request = pb::ReadRequest {
+            channel: Some(group_channel(&channel(n))),
+            first: 0,
+            last: 0,
+            limit: 10_000,
+            newest: false,
+        };
         all.push(client.read(request).await);
     }
     all
@@ -132,10 +146,19 @@ async fn restore_keeps_acked_messages_and_never_reuses_ids_or_seqs() {
         let now = read_all(&mut client).await;
         assert!(now.iter().zip(&restored).all(|(now, earlier)| now.last_seq > earlier.last_seq + 10_000));
         // Pages must be full after the gap in the sequences, and across it.
-        let page = |first, limit, newest| pb::ReadRequest { channel: Some(group_channel("g0")), first, last: 0, limit, newest };
-        for page in
-            [page(1, 5, true), page(1, 20, true), page(restored[0].last_seq - 4, 10, false), page(restored[0].last_seq + 1, 10, false)]
-        {
+        let page = |first, limit, newest| pb::ReadRequest {
+            channel: Some(group_channel("g0")),
+            first,
+            last: 0,
+            limit,
+            newest,
+        };
+        for page in [
+            page(1, 5, true),
+            page(1, 20, true),
+            page(restored[0].last_seq - 4, 10, false),
+            page(restored[0].last_seq + 1, 10, false),
+        ] {
             assert_eq!(client.read(page.clone()).await.count, page.limit, "{page:?}");
         }
         node.close().await;
@@ -173,7 +196,8 @@ async fn first_start_after_restore_survives_kill_at_any_write() {
     let folder = tempfile::tempdir().unwrap();
     unpack(&file, folder.path());
     let crash_images = Arc::new(CrashImages { folder: folder.path().to_owned(), images: Mutex::default() });
-    finish_restore(&node_config(folder.path(), 2), &Options::default().with_faults(crash_images.clone()), unix_ms()).unwrap();
+    finish_restore(&node_config(folder.path(), 2), &Options::default().with_faults(crash_images.clone()), unix_ms())
+        .unwrap();
     let mut images = std::mem::take(&mut *crash_images.images.lock());
     assert!(images.len() >= 4, "a write and a flush of the state, and two writes of the log: {}", images.len());
     images.push(folder);
@@ -203,17 +227,22 @@ async fn restore_refuses_slow_clock_weaker_auth_and_foreign_log() {
     RestoreMarker { protections: protections.clone(), ..restore_note(&manifest) }.write(folder.path()).unwrap();
     let protection_error = open_error().await;
     assert!(
-        protection_error.contains("lacks: tokenAuthOn: true, managerToken") && folder.path().join(RestoreMarker::PATH).exists(),
+        protection_error.contains("lacks: tokenAuthOn: true, managerToken")
+            && folder.path().join(RestoreMarker::PATH).exists(),
         "{protection_error}"
     );
     let beside = ExtraFiles { protections, ..config.backup_files.clone() };
-    finish_restore(&Config { backup_files: beside, ..config.clone() }, &Options::new(1 << 20), unix_ms()).expect("a node that has them");
+    finish_restore(&Config { backup_files: beside, ..config.clone() }, &Options::new(1 << 20), unix_ms())
+        .expect("a node that has them");
     std::fs::remove_dir_all(&config.raft_folder).unwrap();
     restore_note(&manifest).write(folder.path()).unwrap();
     copy_folder(&old.path().join("raft"), &config.raft_folder);
     for _ in 0..2 {
         let log_error = open_error().await;
-        assert!(log_error.contains("storage.raftDir") && log_error.contains(&config.raft_folder.display().to_string()), "{log_error}");
+        assert!(
+            log_error.contains("storage.raftDir") && log_error.contains(&config.raft_folder.display().to_string()),
+            "{log_error}"
+        );
     }
     assert!(RaftDb::exists(&config.raft_folder), "the other log must stay");
     std::fs::remove_dir_all(&config.raft_folder).unwrap();
@@ -272,7 +301,8 @@ async fn restore_redelivers_only_to_lagging_consumers() {
     let old = tempfile::tempdir().unwrap();
     let node = Node::open_with(old.path(), &node_config(old.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let cursor = |consumer: &str| pb::Cursor { consumer: consumer.into(), group: 0, bucket: 0xffff, index: 1, remove: false };
+    let cursor =
+        |consumer: &str| pb::Cursor { consumer: consumer.into(), group: 0, bucket: 0xffff, index: 1, remove: false };
     let request = pb::SaveCursorsRequest { cursors: vec![cursor("webhook"), cursor("plugin")], owner: None };
     ClientView::default().send(&mut client, 20).await;
     client.call(Op::SaveCursors(request)).await.unwrap();
@@ -291,18 +321,22 @@ async fn restore_redelivers_only_to_lagging_consumers() {
         let node = Node::open_with(folder.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         for consumer in ["webhook", "plugin"] {
-            let loaded = match client.call(Op::LoadCursors(pb::LoadCursorsRequest { consumer: consumer.into() })).await {
+            let loaded = match client.call(Op::LoadCursors(pb::LoadCursorsRequest { consumer: consumer.into() })).await
+            {
                 Ok(ReplyResult::LoadCursors(loaded)) => loaded,
                 other => unreachable!("{other:?}"),
             };
             let after = loaded.cursors[0].index;
-            let entries = client.journal(pb::JournalRequest { group: 0, after, limit: 1000, ..Default::default() }).await.entries;
+            let entries =
+                client.journal(pb::JournalRequest { group: 0, after, limit: 1000, ..Default::default() }).await.entries;
             assert_eq!((after == 1, entries.is_empty()), (is_pending, !is_pending), "{consumer}");
         }
-        let spool = match client.call(Op::Spool(pb::SpoolRequest { line: queue.into(), limit: 9, ..Default::default() })).await {
-            Ok(ReplyResult::Spool(spool)) => spool,
-            other => unreachable!("{other:?}"),
-        };
+        let spool =
+            match client.call(Op::Spool(pb::SpoolRequest { line: queue.into(), limit: 9, ..Default::default() })).await
+            {
+                Ok(ReplyResult::Spool(spool)) => spool,
+                other => unreachable!("{other:?}"),
+            };
         assert_eq!((spool.rows.len(), spool.bytes), if is_pending { (1, 5) } else { (0, 0) });
         node.close().await;
     }
@@ -317,7 +351,8 @@ async fn incremental_backups_restore_with_the_full_backup() {
     let full = backup(&node.socket, pb::BackupRequest::default()).await.unwrap();
     let first = tempfile::tempdir().unwrap();
     let manifest = unpack(&full, first.path());
-    let known_files = manifest.files.iter().map(|file| file.name.clone()).filter(|name| name.ends_with(".sst")).collect();
+    let known_files =
+        manifest.files.iter().map(|file| file.name.clone()).filter(|name| name.ends_with(".sst")).collect();
     let request = pb::BackupRequest {
         have: known_files,
         have_cluster: manifest.cluster.clone(),
@@ -338,7 +373,8 @@ async fn incremental_backups_restore_with_the_full_backup() {
     }
 
     let mut admin = AdminClient::new(wk_rpc::dial(&node.socket).await.unwrap());
-    let confirmation = pb::BackupKeptRequest { moment_ms: manifest.created_at_ms, bytes: full.len() as u64, full: true };
+    let confirmation =
+        pb::BackupKeptRequest { moment_ms: manifest.created_at_ms, bytes: full.len() as u64, full: true };
     admin.backup_kept(confirmation).await.unwrap();
     let status = admin.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!((status.backup_ms, status.backup_bytes), (manifest.created_at_ms, full.len() as u64));

@@ -19,19 +19,25 @@ async fn find(client: &mut Client, request: pb::FindRequest) -> Vec<(u64, i64)> 
 }
 
 async fn search(client: &mut Client, request: pb::SearchRequest) -> (Vec<(String, i64)>, Option<pb::Place>) {
-    let ReplyResult::Search(reply) = client.call_with_retry(Op::Search(request)).await else { unreachable!("no answer") };
+    let ReplyResult::Search(reply) = client.call_with_retry(Op::Search(request)).await else {
+        unreachable!("no answer")
+    };
     let id = |found: &pb::Found| StoredMessage::read_all(&found.record).unwrap()[0].message.message_id;
     (reply.messages.iter().map(|found| (found.channel.clone().unwrap().id, id(found))).collect(), reply.next)
 }
 
-/// Stores messages with real ids in three groups. Returns the channel and id of each, in the order in which they were stored.
+/// Stores messages with real ids in three groups. Returns the channel and id of each, in the order in which they were
+/// stored.
 async fn store_sample_messages(client: &mut Client, count: usize) -> Vec<(String, i64)> {
     let mut all = Vec::new();
     for (n, id) in client.alloc_ids(count).await.into_iter().enumerate() {
         let (channel, from) = (format!("g{}", n % 3), format!("u{}", n % 2));
         let payload = format!("message {n} of {count}");
         client
-            .append(append_request(&[(&channel, vec![TestMessage::new(id, &from, &format!("no{}", n / 6), payload.as_bytes())])]))
+            .append(append_request(&[(
+                &channel,
+                vec![TestMessage::new(id, &from, &format!("no{}", n / 6), payload.as_bytes())],
+            )]))
             .await
             .unwrap();
         all.push((channel, id));
@@ -57,7 +63,14 @@ async fn finds_messages_by_seq_id_and_client_msg_no() {
     let found = find(&mut client, request.clone()).await;
     assert_eq!(
         found,
-        [(7, channel_ids[6]), (1, channel_ids[0]), (100, channel_ids[99]), (1, channel_ids[0]), (51, channel_ids[50]), (8, channel_ids[7])]
+        [
+            (7, channel_ids[6]),
+            (1, channel_ids[0]),
+            (100, channel_ids[99]),
+            (1, channel_ids[0]),
+            (51, channel_ids[50]),
+            (8, channel_ids[7])
+        ]
     );
     assert_eq!(find(&mut client, pb::FindRequest { channel: Some(group_channel("none")), ..request }).await, []);
     node.close().await;
@@ -68,7 +81,8 @@ async fn finds_non_member_client_msg_no_in_long_channel() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let messages: Vec<TestMessage> = (1..=2_500).map(|id| TestMessage::new(id, "eve", &format!("no{id}"), b"x")).collect();
+    let messages: Vec<TestMessage> =
+        (1..=2_500).map(|id| TestMessage::new(id, "eve", &format!("no{id}"), b"x")).collect();
     for part in messages.chunks(500) {
         client.append(append_request(&[("g", part.to_vec())])).await.unwrap();
     }
@@ -87,19 +101,24 @@ async fn lookup_of_many_keys_scans_the_channel_once() {
     let mut client = Client::connect(&node.socket).await;
     // Only every fifth id belongs to a message. The sender is not a member, so the index cannot be used.
     let id = |n: i64| (1_000_000 + n * 10) << 22;
-    let messages: Vec<TestMessage> = (1..=5_000).map(|n| TestMessage::new(id(n * 5), "eve", &format!("no{n}"), b"x")).collect();
+    let messages: Vec<TestMessage> =
+        (1..=5_000).map(|n| TestMessage::new(id(n * 5), "eve", &format!("no{n}"), b"x")).collect();
     for part in messages.chunks(500) {
         client.append(append_request(&[("g", part.to_vec())])).await.unwrap();
     }
     let ordinals: Vec<i64> = (1..=10_000).rev().collect();
-    let ids =
-        pb::FindRequest { channel: Some(group_channel("g")), message_ids: ordinals.iter().map(|n| id(*n)).collect(), ..Default::default() };
+    let ids = pb::FindRequest {
+        channel: Some(group_channel("g")),
+        message_ids: ordinals.iter().map(|n| id(*n)).collect(),
+        ..Default::default()
+    };
     let msg_nos = pb::FindRequest {
         channel: Some(group_channel("g")),
         client_msg_nos: ordinals.iter().map(|n| format!("no{n}")).collect(),
         ..Default::default()
     };
-    let single_key = pb::FindRequest { channel: Some(group_channel("g")), client_msg_nos: vec!["no".into()], ..Default::default() };
+    let single_key =
+        pb::FindRequest { channel: Some(group_channel("g")), client_msg_nos: vec!["no".into()], ..Default::default() };
     let started = std::time::Instant::now();
     assert_eq!(find(&mut client, single_key).await, []);
     let scan_time = started.elapsed();
@@ -129,7 +148,10 @@ async fn search_by_id_resumes_after_time_limit() {
     let base = client.alloc_ids(1).await[0];
     let channels: Vec<(i64, String)> = (1..=3_000).map(|n| (base + n, format!("g{n}"))).collect();
     for part in channels.chunks(1000) {
-        let batches: Vec<_> = part.iter().map(|(id, channel)| (channel.as_str(), vec![TestMessage::new(*id, "ann", "n", b"x")])).collect();
+        let batches: Vec<_> = part
+            .iter()
+            .map(|(id, channel)| (channel.as_str(), vec![TestMessage::new(*id, "ann", "n", b"x")]))
+            .collect();
         client.append(append_request(&batches)).await.unwrap();
     }
     for (id, expected) in [(base + 1_234, vec![("g1234".to_owned(), base + 1_234)]), (base + 9_999, Vec::new())] {
@@ -169,14 +191,17 @@ async fn search_pages_return_each_message_once() {
     let mut results = pages.concat();
     // The order is exact within a channel. Between channels it is only exact to the second.
     for channel in ["g0", "g1", "g2"] {
-        let ids_in = |list: &[(String, i64)]| list.iter().filter(|(id, _)| id == channel).map(|(_, id)| *id).collect::<Vec<_>>();
+        let ids_in =
+            |list: &[(String, i64)]| list.iter().filter(|(id, _)| id == channel).map(|(_, id)| *id).collect::<Vec<_>>();
         assert_eq!(ids_in(&results), ids_in(&all).into_iter().rev().collect::<Vec<_>>());
     }
     // Page backwards from the last message of a page. Like a client, give its id and sequence but not its channel.
     let last = pages[2].last().unwrap().clone();
     let seq = all.iter().filter(|(channel, id)| *channel == last.0 && *id <= last.1).count();
     let from = Some(pb::Place { message_id: last.1, seq: u32::try_from(seq).unwrap(), channel: None });
-    let (newer, _) = search(&mut client, pb::SearchRequest { from: from.clone(), newer: true, limit: 6, ..Default::default() }).await;
+    let (newer, _) =
+        search(&mut client, pb::SearchRequest { from: from.clone(), newer: true, limit: 6, ..Default::default() })
+            .await;
     assert_eq!(newer, pages[2][..6]);
     assert_eq!(search(&mut client, pb::SearchRequest { from, limit: 7, ..Default::default() }).await.0, pages[3]);
     results.sort_unstable();
@@ -192,7 +217,8 @@ async fn search_resumes_after_channel_limit() {
     let mut client = Client::connect(&node.socket).await;
     let channels: Vec<(i64, String)> = (1..=10_001).map(|id| (id, format!("g{id}"))).collect();
     for part in channels.chunks(1000) {
-        let batches: Vec<_> = part.iter().map(|(id, channel)| (channel.as_str(), vec![TestMessage::new(*id, "ann", "", b"x")])).collect();
+        let batches: Vec<_> =
+            part.iter().map(|(id, channel)| (channel.as_str(), vec![TestMessage::new(*id, "ann", "", b"x")])).collect();
         client.append(append_request(&batches)).await.unwrap();
     }
     let mut request = pb::SearchRequest { payload: b"none".to_vec(), limit: 1, ..Default::default() };
@@ -224,8 +250,14 @@ async fn search_applies_every_filter() {
     assert_eq!(count(&mut client, pb::SearchRequest { channel: Some(group_channel("g1")), ..base.clone() }).await, 20);
     assert_eq!(count(&mut client, pb::SearchRequest { from_uid: "u1".into(), ..base.clone() }).await, 30);
     assert_eq!(count(&mut client, pb::SearchRequest { client_msg_no: "no3".into(), ..base.clone() }).await, 6);
-    assert_eq!(search(&mut client, pb::SearchRequest { payload: b"e 17 o".to_vec(), ..base.clone() }).await.0, all[17..18]);
-    assert_eq!(search(&mut client, pb::SearchRequest { message_id: all[9].1, ..base.clone() }).await, (all[9..10].to_vec(), None));
+    assert_eq!(
+        search(&mut client, pb::SearchRequest { payload: b"e 17 o".to_vec(), ..base.clone() }).await.0,
+        all[17..18]
+    );
+    assert_eq!(
+        search(&mut client, pb::SearchRequest { message_id: all[9].1, ..base.clone() }).await,
+        (all[9..10].to_vec(), None)
+    );
     let other = pb::SearchRequest { message_id: all[9].1, from_uid: "u0".into(), ..base.clone() };
     assert_eq!(search(&mut client, other).await, (vec![], None));
     let by_msg_no = pb::SearchRequest { client_msg_no: "no0".into(), from_uid: "u1".into(), ..base };
@@ -237,7 +269,9 @@ async fn search_applies_every_filter() {
 async fn list_channels(client: &mut Client, mut request: pb::ChannelsRequest) -> Vec<String> {
     let mut channels = Vec::new();
     loop {
-        let ReplyResult::Channels(reply) = client.call_with_retry(Op::Channels(request.clone())).await else { unreachable!("no answer") };
+        let ReplyResult::Channels(reply) = client.call_with_retry(Op::Channels(request.clone())).await else {
+            unreachable!("no answer")
+        };
         assert_eq!(reply.sorted, request.through.is_some());
         channels.extend(reply.channels.into_iter().map(|channel| channel.id));
         request.after = reply.next;
@@ -254,7 +288,8 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let bucket = wk_types::Bucket::for_key("u0");
-    let ids: Vec<String> = (0_u32..).map(|n| format!("u{n}")).filter(|id| wk_types::Bucket::for_key(id) == bucket).take(5).collect();
+    let ids: Vec<String> =
+        (0_u32..).map(|n| format!("u{n}")).filter(|id| wk_types::Bucket::for_key(id) == bucket).take(5).collect();
     let message = || vec![TestMessage::new(1, "ann", "", b"x")];
     client
         .append(append_request(&[
@@ -273,22 +308,28 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
         let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel(id)) });
         commands.push(Change::Add(pb::ListChange { list, members: vec!["ann".into()] }));
     }
-    let commands = commands.into_iter().map(|change| pb::Command { routing_id: ids[0].clone(), change: Some(change) }).collect();
+    let commands =
+        commands.into_iter().map(|change| pb::Command { routing_id: ids[0].clone(), change: Some(change) }).collect();
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
 
     let bucket = u32::from(bucket.index());
     for limit in [1, 2, 10] {
-        let mut channels = list_channels(&mut client, pb::ChannelsRequest { bucket, limit, ..Default::default() }).await;
+        let mut channels =
+            list_channels(&mut client, pb::ChannelsRequest { bucket, limit, ..Default::default() }).await;
         channels.sort_unstable();
         let mut expected = ids.clone();
         expected.sort_unstable();
         assert_eq!(channels, expected, "pages of {limit}");
     }
     // Sorted, over all buckets.
-    for (prefix, r#type, limit) in [("", 0, 1), ("u", 0, 2), ("u", 2, 10), ("u", 3, 10), ("x", 0, 10), (ids[2].as_str(), 0, 10)] {
-        let request = pb::ChannelsRequest { limit, prefix: prefix.into(), r#type, through: Some(1023), ..Default::default() };
+    for (prefix, r#type, limit) in
+        [("", 0, 1), ("u", 0, 2), ("u", 2, 10), ("u", 3, 10), ("x", 0, 10), (ids[2].as_str(), 0, 10)]
+    {
+        let request =
+            pb::ChannelsRequest { limit, prefix: prefix.into(), r#type, through: Some(1023), ..Default::default() };
         let channels = list_channels(&mut client, request).await;
-        let mut expected: Vec<String> = ids.iter().filter(|id| id.starts_with(prefix) && r#type != 3).cloned().collect();
+        let mut expected: Vec<String> =
+            ids.iter().filter(|id| id.starts_with(prefix) && r#type != 3).cloned().collect();
         expected.sort_unstable();
         assert_eq!(channels, expected, "{prefix:?} of type {type}, pages of {limit}");
     }
@@ -301,12 +342,17 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
         assert_eq!(channels.len(), 5, "pages of {limit}: {channels:?}");
     }
     let extent = pb::ExtentRequest { channel: Some(group_channel(&ids[0])) };
-    let ReplyResult::Extent(extent) = client.call_with_retry(Op::Extent(extent)).await else { unreachable!("no answer") };
+    let ReplyResult::Extent(extent) = client.call_with_retry(Op::Extent(extent)).await else {
+        unreachable!("no answer")
+    };
     assert!(extent.bytes > 0 && extent.limits == Some(pb::RetentionRow::default()), "{extent:?}");
-    let rows_op =
-        |after, limit| Op::Rows(pb::RowsRequest { table: pb::Table::ChannelInfo.into(), bucket, after, limit, ..Default::default() });
+    let rows_op = |after, limit| {
+        Op::Rows(pb::RowsRequest { table: pb::Table::ChannelInfo.into(), bucket, after, limit, ..Default::default() })
+    };
     let ReplyResult::Rows(first) = client.call_with_retry(rows_op(None, 3)).await else { unreachable!("no answer") };
-    let ReplyResult::Rows(second) = client.call_with_retry(rows_op(first.rows[2].key.clone(), 3)).await else { unreachable!("no answer") };
+    let ReplyResult::Rows(second) = client.call_with_retry(rows_op(first.rows[2].key.clone(), 3)).await else {
+        unreachable!("no answer")
+    };
     assert_eq!((first.rows.len(), first.more, second.rows.len(), second.more), (3, true, 1, false));
     assert!(first.rows.iter().chain(&second.rows).all(|row| row.key.as_ref().unwrap().id.as_bytes() == row.value));
     node.close().await;
@@ -326,12 +372,16 @@ async fn newest_first_lists_reflect_changes_immediately() {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command] })).await.unwrap();
         client.append(append_request(&[(&id, vec![TestMessage::new(n, "ann", "", b"x")])])).await.unwrap();
         let users = pb::NewestRequest { table: pb::Table::User.into(), limit: 2, ..Default::default() };
-        let ReplyResult::Newest(users) = client.call_with_retry(Op::Newest(users)).await else { unreachable!("no answer") };
+        let ReplyResult::Newest(users) = client.call_with_retry(Op::Newest(users)).await else {
+            unreachable!("no answer")
+        };
         let ids: Vec<String> = users.rows.into_iter().map(|row| row.key.unwrap().id).collect();
         let newest: Vec<String> = (1..=n).rev().take(2).map(|n| format!("u{n}")).collect();
         assert_eq!((ids, users.more, users.total), (newest, n > 2, n.unsigned_abs()));
         let channels = pb::NewestRequest { limit: 1, ..Default::default() };
-        let ReplyResult::Newest(channels) = client.call_with_retry(Op::Newest(channels)).await else { unreachable!("no answer") };
+        let ReplyResult::Newest(channels) = client.call_with_retry(Op::Newest(channels)).await else {
+            unreachable!("no answer")
+        };
         assert_eq!(channels.total, n.unsigned_abs());
     }
     node.close().await;

@@ -1,11 +1,12 @@
-//! Tests `NewsRequest`, which uses a cache of the last sequences of channels. It must find the same conversations as listing all of them
-//! and reading the head of each channel.
+//! Tests `NewsRequest`, which uses a cache of the last sequences of channels. It must find the same conversations as
+//! listing all of them and reading the head of each channel.
 
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
 use wk_cluster::channel::channel_heads::read_recent;
 use wk_cluster::channel::command::{
-    Delete, Edit, RemoveChannel, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit, encode_remove_channel, encode_trims,
+    Delete, Edit, RemoveChannel, SENDERS_VERSION, Trim, begin_append, encode_delete, encode_edit,
+    encode_remove_channel, encode_trims,
 };
 use wk_cluster::channel::last_seq_cache::LastSeqCache;
 use wk_cluster::limits::INLINE_ROWS_MAX;
@@ -130,8 +131,10 @@ impl Fixture {
             }
             Step::Edit(seq) => {
                 let Some(text) = self.logs[channel_index].get(seq as usize - 1) else { return };
-                let message =
-                    encode_with_original_hash(&Message { payload: b"longer", ..text.as_record() }, Some(hash_payload(&text.payload)));
+                let message = encode_with_original_hash(
+                    &Message { payload: b"longer", ..text.as_record() },
+                    Some(hash_payload(&text.payload)),
+                );
                 let row = &encode_row(NOW_MS / 1000, &message);
                 let edit = Edit {
                     now_ms: NOW_MS,
@@ -153,30 +156,60 @@ impl Fixture {
             Step::Trim(first_seq) => {
                 return self.machines.apply(
                     true,
-                    encode_trims(&[Trim { channel_type: kind.0, channel_id: &id, first_seq: first_seq.into(), first_time_s: 0 }]),
+                    encode_trims(&[Trim {
+                        channel_type: kind.0,
+                        channel_id: &id,
+                        first_seq: first_seq.into(),
+                        first_time_s: 0,
+                    }]),
                 );
             }
             Step::RemoveChannel => {
                 let message_ids = self.logs[channel_index].drain(..).map(|text| text.as_record().message_id).collect();
                 return self.machines.apply(
                     true,
-                    encode_remove_channel(&RemoveChannel { channel_type: kind.0, channel_id: &id, last_seq: last.into(), message_ids }),
+                    encode_remove_channel(&RemoveChannel {
+                        channel_type: kind.0,
+                        channel_id: &id,
+                        last_seq: last.into(),
+                        message_ids,
+                    }),
                 );
             }
             Step::EndStream => {
-                let stream_ref =
-                    pb::EventsOf { channel: Some(pb::ChannelRef { id: id.to_string(), r#type: kind.0.into() }), client_msg_no: "s".into() };
-                let key =
-                    pb::EventKey { key: "main".into(), status: pb::EventStatus::Closed.into(), text: "all".into(), ..Default::default() };
-                let events = pb::Events { revision: 1, writer: 9, last_seq: 1, keys: vec![key], absorbed: Vec::new(), omitted: false };
-                return self.propose(&id, C::Events(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() }));
+                let stream_ref = pb::EventsOf {
+                    channel: Some(pb::ChannelRef { id: id.to_string(), r#type: kind.0.into() }),
+                    client_msg_no: "s".into(),
+                };
+                let key = pb::EventKey {
+                    key: "main".into(),
+                    status: pb::EventStatus::Closed.into(),
+                    text: "all".into(),
+                    ..Default::default()
+                };
+                let events = pb::Events {
+                    revision: 1,
+                    writer: 9,
+                    last_seq: 1,
+                    keys: vec![key],
+                    absorbed: Vec::new(),
+                    omitted: false,
+                };
+                return self.propose(
+                    &id,
+                    C::Events(pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces: Vec::new() }),
+                );
             }
-            Step::Join => pb::ConversationChange { kinds: both, how: pb::How::Join.into(), read: Some(last / 2), ..position },
+            Step::Join => {
+                pb::ConversationChange { kinds: both, how: pb::How::Join.into(), read: Some(last / 2), ..position }
+            }
             Step::Leave => pb::ConversationChange { kinds: 0, how: pb::How::Leave.into(), ..position },
             Step::Deny => pb::ConversationChange { how: pb::How::Leave.into(), ..position },
             Step::Read(seq) => pb::ConversationChange { read: Some(seq.min(last)), ..position },
             Step::Hide => pb::ConversationChange { deleted: Some(last), ..position },
-            Step::Acknowledge(seq) => pb::ConversationChange { kinds: pb::Kinds::Commands.into(), commands: Some(seq), ..position },
+            Step::Acknowledge(seq) => {
+                pb::ConversationChange { kinds: pb::Kinds::Commands.into(), commands: Some(seq), ..position }
+            }
         };
         self.change(&uid, &ChannelKey { id, kind }, change);
     }
@@ -188,7 +221,8 @@ fn naive_changes(db: &DataDb, request: &pb::NewsRequest) -> Vec<pb::News> {
     let rows = conversations(db, &pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 })
         .expect("conversations are read")
         .conversations;
-    let (filter, is_chat) = (SyncFilter::new(&request.known, request.unread, &request.excluded), request.kinds() == pb::Kinds::Chat);
+    let (filter, is_chat) =
+        (SyncFilter::new(&request.known, request.unread, &request.excluded), request.kinds() == pb::Kinds::Chat);
     let head_query = |row: pb::Conversation| {
         let channel = row.channel.clone().expect("each row has a channel");
         let kind = ChannelType(u8::try_from(channel.r#type).expect("a type has one byte"));
@@ -198,7 +232,13 @@ fn naive_changes(db: &DataDb, request: &pb::NewsRequest) -> Vec<pb::News> {
         }
         let head = if is_chat {
             let floor = filter.lower_bound(client_channel_id, kind, row.read)?.max(row.deleted);
-            pb::HeadOf { channel: Some(channel), uid: uid.into(), floor, counted: Some(row.read.max(row.deleted)), newest: 0 }
+            pb::HeadOf {
+                channel: Some(channel),
+                uid: uid.into(),
+                floor,
+                counted: Some(row.read.max(row.deleted)),
+                newest: 0,
+            }
         } else {
             let log = pb::ChannelRef { id: format!("{}{CMD_SUFFIX}", channel.id), ..channel };
             pb::HeadOf { channel: Some(log), floor: row.commands, ..Default::default() }
@@ -210,16 +250,24 @@ fn naive_changes(db: &DataDb, request: &pb::NewsRequest) -> Vec<pb::News> {
         return Vec::new();
     }
     let floors: Vec<u32> = channels.iter().map(|head| head.floor).collect();
-    let recents = read_recent(db, &pb::RecentRequest { channels, limit: request.limit }).expect("heads are read").channels;
+    let recents =
+        read_recent(db, &pb::RecentRequest { channels, limit: request.limit }).expect("heads are read").channels;
     let found = rows.into_iter().zip(floors).zip(recents).filter_map(|((row, floor), recent)| {
-        let has_changes = if is_chat { recent.count > 0 } else { recent.head.expect("each channel has a head").last > floor };
+        let has_changes =
+            if is_chat { recent.count > 0 } else { recent.head.expect("each channel has a head").last > floor };
         has_changes.then(|| pb::News { conversation: Some(row), recent: Some(recent).filter(|_| is_chat) })
     });
     found.collect()
 }
 
 fn chats_request(uid: &str, limit: u32) -> pb::NewsRequest {
-    pb::NewsRequest { uid: uid.into(), kinds: pb::Kinds::Chat.into(), conversations_max: 100, limit, ..Default::default() }
+    pb::NewsRequest {
+        uid: uid.into(),
+        kinds: pb::Kinds::Chat.into(),
+        conversations_max: 100,
+        limit,
+        ..Default::default()
+    }
 }
 
 proptest! {
@@ -228,7 +276,8 @@ proptest! {
     #[test]
     fn batched_query_matches_naive_lookups(steps in prop::collection::vec(step(), 1..100)) {
         let folder = tempfile::tempdir().unwrap();
-        let (mut fixture, last_seq_cache) = (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
+        let (mut fixture, last_seq_cache) =
+            (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
         for (step_index, (user, channel, step)) in steps.into_iter().enumerate() {
             fixture.apply_step(user, channel, step);
             if step_index % 4 > 0 {
@@ -243,8 +292,10 @@ proptest! {
                     pb::NewsRequest { known, unread: true, excluded: vec![1, 2], ..chats_request(&uid, 9) },
                     pb::NewsRequest { kinds: pb::Kinds::Commands.into(), ..chats_request(&uid, 0) },
                 ] {
-                    let found = changed_conversations(&fixture.machines.db, &last_seq_cache, &request, u32::MAX).unwrap().news;
-                    prop_assert_eq!(found, naive_changes(&fixture.machines.db, &request), "after step {}, {:?}: {:?}", step_index, step, request);
+                    let found = changed_conversations(&fixture.machines.db, &last_seq_cache, &request, u32::MAX)
+                        .unwrap().news;
+                    prop_assert_eq!(found, naive_changes(&fixture.machines.db, &request), "after step {}, {:?}: {:?}",
+                        step_index, step, request);
                 }
             }
         }
@@ -254,15 +305,21 @@ proptest! {
 #[test]
 fn oversized_response_is_truncated_or_refused() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut fixture, last_seq_cache) = (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
+    let (mut fixture, last_seq_cache) =
+        (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
     for channel_index in 0..3 {
         fixture.apply_step(0, channel_index, Step::Join);
         for id in 1..=3 {
             let ChannelKey { id: channel, kind } = channel(channel_index);
-            fixture.append(&channel, kind, &TestMessage::new(i64::try_from(channel_index).unwrap() * 3 + id, "u1", "", &vec![7; 900_000]));
+            fixture.append(
+                &channel,
+                kind,
+                &TestMessage::new(i64::try_from(channel_index).unwrap() * 3 + id, "u1", "", &vec![7; 900_000]),
+            );
         }
     }
-    let found = changed_conversations(&fixture.machines.db, &last_seq_cache, &chats_request("u0", 3), u32::MAX).unwrap().news;
+    let found =
+        changed_conversations(&fixture.machines.db, &last_seq_cache, &chats_request("u0", 3), u32::MAX).unwrap().news;
     let counts: Vec<_> = found.iter().map(|news| news.recent.as_ref().map(|recent| recent.count)).collect();
     assert_eq!(counts, [Some(3), Some(3), None], "six messages fill the answer");
     let outcome = |request| {
@@ -275,10 +332,15 @@ fn oversized_response_is_truncated_or_refused() {
     assert_eq!(outcome(pb::NewsRequest { conversations_max: 3, ..chats_request("u0", 1) }), Ok(3));
     let limited = pb::NewsRequest { conversations_max: 2, ..chats_request("u0", 1) };
     assert_eq!(outcome(limited.clone()), Err(pb::Code::TooLarge));
-    assert_eq!(outcome(pb::NewsRequest { known: "g0:2:3|g1:2:3|g2:2:3".into(), ..limited }), Ok(0), "the limit applies only with news");
+    assert_eq!(
+        outcome(pb::NewsRequest { known: "g0:2:3|g1:2:3|g2:2:3".into(), ..limited }),
+        Ok(0),
+        "the limit applies only with news"
+    );
     assert_eq!(outcome(unless.clone()), Ok(3));
     fixture.propose("u0", C::Put(pb::PutRow { key: Some(row), value: vec![1] }));
-    let refused = changed_conversations(&fixture.machines.db, &last_seq_cache, &unless, u32::MAX).map_err(|outcome| outcome.code);
+    let refused =
+        changed_conversations(&fixture.machines.db, &last_seq_cache, &unless, u32::MAX).map_err(|outcome| outcome.code);
     assert_eq!(refused, Err(pb::Code::Rejected));
 }
 
@@ -292,15 +354,23 @@ async fn serves_users_with_few_and_many_conversations() {
     let join = |uid: &str, channel_index: u32| {
         let (uid, channel) = (uid.to_owned(), Some(group_channel(&format!("g{channel_index}"))));
         let (kinds, how) = (pb::Kinds::Both.into(), pb::How::Join.into());
-        let change = C::Conversation(pb::ConversationChange { uid: uid.clone(), channel, kinds, how, ..Default::default() });
+        let change =
+            C::Conversation(pb::ConversationChange { uid: uid.clone(), channel, kinds, how, ..Default::default() });
         pb::Command { routing_id: uid, change: Some(change) }
     };
-    let commands = (0..conversation_count).map(|channel_index| join("ann", channel_index)).chain([join("bob", 7)]).collect();
+    let commands =
+        (0..conversation_count).map(|channel_index| join("ann", channel_index)).chain([join("bob", 7)]).collect();
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
     client.append(append_request(&[("g7", vec![TestMessage::new(1, "eve", "", b"x")])])).await.unwrap();
     for uid in ["ann", "bob"] {
-        let Ok(ReplyResult::News(reply)) = client.call(Op::News(chats_request(uid, 20))).await else { unreachable!("no news") };
-        let found: Vec<_> = reply.news.into_iter().map(|news| (news.conversation.unwrap().channel, news.recent.unwrap().count)).collect();
+        let Ok(ReplyResult::News(reply)) = client.call(Op::News(chats_request(uid, 20))).await else {
+            unreachable!("no news")
+        };
+        let found: Vec<_> = reply
+            .news
+            .into_iter()
+            .map(|news| (news.conversation.unwrap().channel, news.recent.unwrap().count))
+            .collect();
         assert_eq!(found, [(Some(group_channel("g7")), 1)], "{uid}");
     }
     let page = pb::ReadRequest { channel: Some(group_channel("g7")), first: 1, last: 0, limit: 15, newest: true };

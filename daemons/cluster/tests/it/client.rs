@@ -37,10 +37,18 @@ impl Client {
         let open = async {
             let channel = wk_rpc::dial(socket).await.expect("the socket is there");
             let (requests, stream) = mpsc::channel(4096);
-            let mut client = DataClient::new(channel).max_decoding_message_size(16 << 20).max_encoding_message_size(16 << 20);
+            let mut client =
+                DataClient::new(channel).max_decoding_message_size(16 << 20).max_encoding_message_size(16 << 20);
             let replies = client.open(ReceiverStream::new(stream)).await.expect("a stream").into_inner();
             let client_id = NEXT_CLIENT_ID.fetch_add(1, Ordering::Relaxed);
-            Self { requests, replies, last_request_id: 0, buffered_replies: HashMap::new(), client_id, ids: IdGenerator::default() }
+            Self {
+                requests,
+                replies,
+                last_request_id: 0,
+                buffered_replies: HashMap::new(),
+                client_id,
+                ids: IdGenerator::default(),
+            }
         };
         tokio::time::timeout(TIMEOUT, open).await.expect("the daemon answers")
     }
@@ -80,7 +88,8 @@ impl Client {
         }
     }
 
-    /// Makes a call that has a time limit in the daemon, such as a search. Retries if it fails because the machine is busy.
+    /// Makes a call that has a time limit in the daemon, such as a search. Retries if it fails because the machine is
+    /// busy.
     pub(crate) async fn call_with_retry(&mut self, op: Op) -> ReplyResult {
         let started = Instant::now();
         loop {
@@ -140,7 +149,9 @@ impl Client {
     /// Creates message ids, as a gateway does.
     pub(crate) async fn alloc_ids(&mut self, count: usize) -> Vec<i64> {
         let request = pb::AllocIdsRequest { owner: self.client_id, last: self.ids.last(), ..Default::default() };
-        let Ok(ReplyResult::AllocIds(reply)) = self.call(Op::AllocIds(request)).await else { unreachable!("no answer") };
+        let Ok(ReplyResult::AllocIds(reply)) = self.call(Op::AllocIds(request)).await else {
+            unreachable!("no answer")
+        };
         let pb::IdLease { first, end } = reply.lease.expect("a lease");
         self.ids.renew(IdLease { first, end });
         (0..count).map(|_| self.ids.generate(unix_ms()).expect("there is room")).collect()
@@ -192,7 +203,11 @@ pub(crate) fn encode_batches(channels: &[(&str, Vec<TestMessage>)]) -> Bytes {
 }
 
 pub(crate) fn append_request(channels: &[(&str, Vec<TestMessage>)]) -> pb::AppendRequest {
-    pb::AppendRequest { channels: u32::try_from(channels.len()).expect("few"), batches: encode_batches(channels), owner: None }
+    pb::AppendRequest {
+        channels: u32::try_from(channels.len()).expect("few"),
+        batches: encode_batches(channels),
+        owner: None,
+    }
 }
 
 pub(crate) fn group_channel(id: &str) -> pb::ChannelRef {

@@ -46,13 +46,19 @@ async fn startup_does_not_wait_for_a_future_id_ceiling() {
         let node = Node::open_with(folder.path(), &config).await.unwrap();
         let mut client = Client::connect(&node.socket).await;
         let request = pb::AllocIdsRequest { owner: 7, ..Default::default() };
-        let Ok(ReplyResult::AllocIds(reply)) = client.call(Op::AllocIds(request)).await else { unreachable!("no lease") };
+        let Ok(ReplyResult::AllocIds(reply)) = client.call(Op::AllocIds(request)).await else {
+            unreachable!("no lease")
+        };
         (node, client, reply.lease.expect("a lease"))
     };
-    let (node, mut client, lease) = tokio::time::timeout(Duration::from_secs(60), startup).await.expect("it serves at once");
+    let (node, mut client, lease) =
+        tokio::time::timeout(Duration::from_secs(60), startup).await.expect("it serves at once");
     assert!(time_ms(lease.first) >= ceiling_ms, "ids go on above the old ones");
     let before_s = unix_ms() / 1000;
-    let stored = client.append(append_request(&[("g", vec![TestMessage::new(lease.first + 1, "ann", "no1", b"x")])])).await.unwrap();
+    let stored = client
+        .append(append_request(&[("g", vec![TestMessage::new(lease.first + 1, "ann", "no1", b"x")])]))
+        .await
+        .unwrap();
     assert!((before_s..=unix_ms() / 1000).contains(&stored[0].timestamp), "{stored:?}");
     node.close().await;
 }
@@ -81,12 +87,20 @@ async fn ids_stay_above_stored_messages_after_log_loss() {
 /// Creates the state machine of the only channel group, as at the start of a node.
 fn open_machine(db: &DataDb, newest_id: &NewestId) -> ChannelMachine {
     let placement = GroupPlacement { group: GroupId(2), shard: 0, shard_count: 1 };
-    let mut machine = ChannelMachine::new(placement, db.clone(), 2, watch::channel(0).0, newest_id.clone(), ApplyMetrics::unregistered());
+    let mut machine = ChannelMachine::new(
+        placement,
+        db.clone(),
+        2,
+        watch::channel(0).0,
+        newest_id.clone(),
+        ApplyMetrics::unregistered(),
+    );
     machine.applied_record().expect("a database that can be read");
     machine
 }
 
-/// Stores one message for each pair in `times`: the time in its id, and the clock when it is stored. Returns the stored times in seconds.
+/// Stores one message for each pair in `times`: the time in its id, and the clock when it is stored. Returns the stored
+/// times in seconds.
 fn store_messages(machine: &mut ChannelMachine, times: &[(i64, i64)]) -> Vec<i64> {
     let entry = |(index, (id_time_ms, clock_ms)): (u64, &(i64, i64))| {
         let id = first_id(*id_time_ms, NodeId(1), 0) + index.cast_signed();
@@ -95,7 +109,8 @@ fn store_messages(machine: &mut ChannelMachine, times: &[(i64, i64)]) -> Vec<i64
         Entry { index, term: 1, command: command.freeze() }
     };
     let entries: Vec<Entry> = (1..).zip(times).map(entry).collect();
-    let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: entries.len() as u64, is_replay: false };
+    let context =
+        ApplyContext { applied_record: Bytes::from_static(b"r"), index: entries.len() as u64, is_replay: false };
     let responses = machine.apply(&context, entries).expect("the entries are right");
     let timestamp_of = |response: &Bytes| match ChannelResult::read(&mut Reader::new(response)) {
         Ok(ChannelResult::Stored { timestamp_s, .. }) => timestamp_s,
@@ -109,7 +124,10 @@ fn timestamp_follows_the_clock_even_backwards() {
     let folder = tempfile::tempdir().unwrap();
     let db = DataDb::open(folder.path(), &Options::default()).unwrap();
     let times = [NOW_MS, NOW_MS + DAY_MS, NOW_MS + 1_000].map(|clock_ms| (NOW_MS, clock_ms));
-    assert_eq!(store_messages(&mut open_machine(&db, &NewestId::default()), &times), times.map(|(_, clock_ms)| clock_ms / 1000));
+    assert_eq!(
+        store_messages(&mut open_machine(&db, &NewestId::default()), &times),
+        times.map(|(_, clock_ms)| clock_ms / 1000)
+    );
 }
 
 #[test]

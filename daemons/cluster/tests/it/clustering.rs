@@ -39,7 +39,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 pub(crate) const GROUPS: u16 = 2;
 const TOKEN: &str = "sixteen letters.";
 
-/// Returns a free port that a node can also use after a restart. It is below the ephemeral range, so no outgoing connection takes it.
+/// Returns a free port that a node can also use after a restart. It is below the ephemeral range, so no outgoing
+/// connection takes it.
 pub(crate) fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     let first = 20_000 + u16::try_from(std::process::id() % 100).unwrap() * 100;
@@ -51,7 +52,8 @@ fn peer_node(id: u16, port: u16) -> PeerNode {
     PeerNode { id, addr: HostPort { host: "127.0.0.1".into(), port } }
 }
 
-/// Configuration of the first node. The election timeouts are long, so that a short pause of the machine does not change the leaders.
+/// Configuration of the first node. The election timeouts are long, so that a short pause of the machine does not
+/// change the leaders.
 pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
     let config = crate::node::node_config(folder, GROUPS);
     let (election_timeout_min, election_timeout_max) = (Duration::from_millis(1_500), Duration::from_secs(3));
@@ -63,7 +65,11 @@ pub(crate) fn first_node_config(folder: &Path, port: u16) -> Config {
 /// Configuration of a node that joins through the first one.
 pub(crate) fn joining_config(folder: &Path, id: u16, seed_port: u16) -> Config {
     let config = first_node_config(folder, free_port());
-    Config { node: NodeId(id), peers: PeerConfig { seeds: vec![peer_node(1001, seed_port)], ..config.peers.clone() }, ..config }
+    Config {
+        node: NodeId(id),
+        peers: PeerConfig { seeds: vec![peer_node(1001, seed_port)], ..config.peers.clone() },
+        ..config
+    }
 }
 
 pub(crate) async fn write_messages(node: &Node, first_id: i64) {
@@ -74,7 +80,8 @@ async fn write_messages_to(socket: &Path, first_id: i64) {
     let mut client = Client::connect(socket).await;
     for id in first_id..first_id + 40 {
         let started = Instant::now();
-        // Retry, because on a busy machine another node may lead for a moment. A repeated message is recognised by its id.
+        // Retry, because on a busy machine another node may lead for a moment. A repeated message is recognised by its
+        // id.
         while let Some(error) = client
             .append(append_request(&[(&format!("h{}", id % 7), vec![TestMessage::new(id, "ann", "", b"text")])]))
             .await
@@ -118,7 +125,8 @@ pub(crate) async fn wait_for_equal_replicas(nodes: &[&Node]) {
 pub(crate) async fn wait_for_three_voters(first: &Node) {
     wait_until("three votes in each group", async || {
         let groups = first.engine().dispatch().shards.groups().list();
-        groups.len() == 1 + 2 * usize::from(GROUPS) && groups.iter().all(|group| group.is_leader() && group.status().voters.len() == 3)
+        groups.len() == 1 + 2 * usize::from(GROUPS)
+            && groups.iter().all(|group| group.is_leader() && group.status().voters.len() == 3)
     })
     .await;
 }
@@ -127,8 +135,10 @@ pub(crate) async fn wait_for_three_voters(first: &Node) {
 async fn first_release_data_grows_to_three_nodes() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     upgrade::copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2"), folders[0].path());
-    let unraised = Config { feature_raise_delay: Duration::from_secs(3600), ..first_node_config(folders[0].path(), free_port()) };
-    let single = Node::open_with(folders[0].path(), &Config { peers: PeerConfig::default(), ..unraised.clone() }).await.unwrap();
+    let unraised =
+        Config { feature_raise_delay: Duration::from_secs(3600), ..first_node_config(folders[0].path(), free_port()) };
+    let single =
+        Node::open_with(folders[0].path(), &Config { peers: PeerConfig::default(), ..unraised.clone() }).await.unwrap();
     write_messages(&single, 1_001).await;
     assert!(single.engine().reconciler().is_none(), "a node alone opens no port");
     assert_eq!((single.features(), list_nodes(&single).await.nodes.len()), (features::INITIAL, 1));
@@ -137,7 +147,8 @@ async fn first_release_data_grows_to_three_nodes() {
     let first = Node::open_with(folders[0].path(), &unraised).await.unwrap();
     assert_eq!(first.features(), features::INITIAL, "nothing has joined yet");
     let first_port = unraised.peers.listen.port();
-    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let second =
+        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     assert_eq!([first.features(), second.features()], [features::MULTI_NODE; 2]);
     write_messages(&first, 1_101).await;
     let third_config = joining_config(folders[2].path(), 1003, first_port);
@@ -148,12 +159,14 @@ async fn first_release_data_grows_to_three_nodes() {
     wait_for_three_voters(&first).await;
     wait_until("a whole cluster, as a copy sees it", async || {
         let listing = list_nodes(&second).await;
-        (listing.home, listing.nodes.len()) == (1001, 3) && listing.nodes.iter().all(|node| node.whole && node.waits_for.is_empty())
+        (listing.home, listing.nodes.len()) == (1001, 3)
+            && listing.nodes.iter().all(|node| node.whole && node.waits_for.is_empty())
     })
     .await;
 
     // Several workers report that the network to a node is too slow. Its clients must be given up only once.
-    let cluster = Instance { name: "cluster@0".into(), link_socket: first.socket.display().to_string(), ..Instance::default() };
+    let cluster =
+        Instance { name: "cluster@0".into(), link_socket: first.socket.display().to_string(), ..Instance::default() };
     let table = Table::from(node::Table { epoch: 1, instances: vec![cluster], ..node::Table::default() });
     let table = TableWatch::from_channel(watch::channel(Arc::new(table)).1);
     let session_losses = |node: &Node| node.engine().reconciler().unwrap().serving_lease().session_losses;
@@ -204,17 +217,22 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let yaml = format!(
-        "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: {GROUPS}\nraft:\n  \
-         electionMin: 1500ms\n  electionMax: 3s\n"
+        "cluster:\n  nodeId: 1001\n  addr: tcp://127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: {GROUPS}\n\
+         raft:\n  electionMin: 1500ms\n  electionMax: 3s\n"
     );
     let first = start_daemon(folders[0].path(), &yaml).await;
-    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let second =
+        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
     wait_until("three whole copies", async || {
         let listing = list_nodes(&third).await;
-        let has_three_voters =
-            |node: &Node| node.engine().dispatch().shards.groups().list().iter().all(|group| group.status().voters.len() == 3);
-        listing.nodes.len() == 3 && listing.nodes.iter().all(|node| node.whole) && has_three_voters(&second) && has_three_voters(&third)
+        let has_three_voters = |node: &Node| {
+            node.engine().dispatch().shards.groups().list().iter().all(|group| group.status().voters.len() == 3)
+        };
+        listing.nodes.len() == 3
+            && listing.nodes.iter().all(|node| node.whole)
+            && has_three_voters(&second)
+            && has_three_voters(&third)
     })
     .await;
     write_messages_to(&first.socket, 1).await;
@@ -240,11 +258,17 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
         assert!(died.elapsed() < WAIT_TIMEOUT, "the others wait for a node that never serves");
         let (process, started) = (Daemon::spawn(folders[0].path(), &yaml), Instant::now());
         let silence = || second.engine().reconciler().unwrap().links().peer_status(NodeId(1001)).silence;
-        wait_until("a message from the restarted node", async || silence().is_some_and(|silence| silence < started.elapsed())).await;
+        wait_until("a message from the restarted node", async || {
+            silence().is_some_and(|silence| silence < started.elapsed())
+        })
+        .await;
         process.kill();
     }
     let successor = wait_for_serving_node(&[&second, &third]).await;
-    assert!(Client::connect(&successor.socket).await.alloc_ids(1).await[0] > future_id, "ids go on above those of the old node");
+    assert!(
+        Client::connect(&successor.socket).await.alloc_ids(1).await[0] > future_id,
+        "ids go on above those of the old node"
+    );
     write_messages(successor, 100).await;
     let first = start_daemon(folders[0].path(), &yaml).await;
     wait_until("the node that is back has all", async || {
@@ -271,7 +295,10 @@ async fn fails_over_when_serving_node_dies_or_is_drained() {
     let removed_id = list_nodes(successor).await.node;
     // The leader of the node group may still be moving, so the response can be "try again".
     let must_retry = |status: tonic::Status| status.code() == tonic::Code::Unavailable;
-    wait_until("a final answer", async || !service.remove(pb::RemoveRequest { node: removed_id }).await.is_err_and(must_retry)).await;
+    wait_until("a final answer", async || {
+        !service.remove(pb::RemoveRequest { node: removed_id }).await.is_err_and(must_retry)
+    })
+    .await;
     wait_until("it knows that it was taken out", async || list_nodes(successor).await.left).await;
     let survivor = if removed_id == 1002 { &third } else { &second };
     wait_until("the others do without it", async || has_two_members(&list_nodes(survivor).await)).await;
@@ -292,11 +319,15 @@ async fn follower_crash_under_load_does_not_stall_writes() {
         Config { raft: RaftOptions { election_timeout_min, election_timeout_max, ..config.raft.clone() }, ..config }
     };
     let first_port = free_port();
-    let first = Node::open_with(folders[0].path(), &no_elections(first_node_config(folders[0].path(), first_port))).await.unwrap();
-    let second = Node::open_with(folders[1].path(), &no_elections(joining_config(folders[1].path(), 1002, first_port))).await.unwrap();
+    let first = Node::open_with(folders[0].path(), &no_elections(first_node_config(folders[0].path(), first_port)))
+        .await
+        .unwrap();
+    let second = Node::open_with(folders[1].path(), &no_elections(joining_config(folders[1].path(), 1002, first_port)))
+        .await
+        .unwrap();
     let yaml = format!(
-        "cluster:\n  nodeId: 1003\n  addr: tcp://127.0.0.1:{}\n  seed: 1001@127.0.0.1:{first_port}\n  token: {TOKEN}\n  slotGroupCount: {GROUPS}\nraft:\n  \
-         electionMin: 50s\n  electionMax: 60s\n",
+        "cluster:\n  nodeId: 1003\n  addr: tcp://127.0.0.1:{}\n  seed: 1001@127.0.0.1:{first_port}\n  token: \
+         {TOKEN}\n  slotGroupCount: {GROUPS}\nraft:\n  electionMin: 50s\n  electionMax: 60s\n",
         free_port()
     );
     let start = async || start_daemon(folders[2].path(), &yaml).await;
@@ -310,8 +341,10 @@ async fn follower_crash_under_load_does_not_stall_writes() {
             third.take().unwrap().kill();
         }
         let started = Instant::now();
-        let stored =
-            client.append(append_request(&[(&format!("g{}", id % 7), vec![TestMessage::new(id, "ann", "", b"text")])])).await.unwrap();
+        let stored = client
+            .append(append_request(&[(&format!("g{}", id % 7), vec![TestMessage::new(id, "ann", "", b"text")])]))
+            .await
+            .unwrap();
         assert_eq!(stored[0].error, None, "message {id}");
         longest = longest.max(started.elapsed());
     }
@@ -321,7 +354,10 @@ async fn follower_crash_under_load_does_not_stall_writes() {
     let third = start().await;
     wait_until("the copy has all again", async || {
         let listing = list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1003).unwrap();
-        listing.whole && listing.behind == 0 && listing.groups_missing == 0 && listing.silent_ms.is_some_and(|silence| silence < 1_000)
+        listing.whole
+            && listing.behind == 0
+            && listing.groups_missing == 0
+            && listing.silent_ms.is_some_and(|silence| silence < 1_000)
     })
     .await;
     assert_eq!(third.stop().await, 0);
@@ -338,7 +374,11 @@ async fn nodes_with_same_static_list_form_a_cluster() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let init_nodes: Vec<PeerNode> = (1001..=1003).map(|id| peer_node(id, free_port())).collect();
     let configs = folders.iter().zip(&init_nodes).map(|(folder, entry)| {
-        let peers = PeerConfig { listen: ListenAddr::local(entry.addr.port), init_nodes: init_nodes.clone(), ..PeerConfig::default() };
+        let peers = PeerConfig {
+            listen: ListenAddr::local(entry.addr.port),
+            init_nodes: init_nodes.clone(),
+            ..PeerConfig::default()
+        };
         Config { node: NodeId(entry.id), peers, ..first_node_config(folder.path(), 0) }
     });
     let configs: Vec<Config> = configs.collect();
@@ -375,16 +415,25 @@ async fn join_failure_explains_the_fix() {
     for (peers, expected_text) in [
         (PeerConfig { token: Secret::new("another, as long"), ..join_config.peers.clone() }, "cluster.token differs"),
         (PeerConfig { insecure: true, ..join_config.peers.clone() }, "cluster.insecure differs"),
-        (PeerConfig { seeds: vec![peer_node(1001, unused_port)], ..join_config.peers.clone() }, "nothing listens there: start the node"),
+        (
+            PeerConfig { seeds: vec![peer_node(1001, unused_port)], ..join_config.peers.clone() },
+            "nothing listens there: start the node",
+        ),
     ] {
         assert_start_waits(&Config { peers, ..join_config.clone() }, expected_text).await;
     }
     let [server_addr, occupied_addr] = [unused_port, first_port].map(|port| Some(peer_node(1002, port).addr));
     for (config, expected_text) in [
         (Config { node: NodeId(1001), ..join_config.clone() }, "cluster.seed names only node 1001, which is this one"),
-        (Config { peers: PeerConfig { server_addr, ..join_config.peers.clone() }, ..join_config.clone() }, "set cluster.serverAddr there"),
         (
-            Config { peers: PeerConfig { server_addr: occupied_addr, ..join_config.peers.clone() }, ..join_config.clone() },
+            Config { peers: PeerConfig { server_addr, ..join_config.peers.clone() }, ..join_config.clone() },
+            "set cluster.serverAddr there",
+        ),
+        (
+            Config {
+                peers: PeerConfig { server_addr: occupied_addr, ..join_config.peers.clone() },
+                ..join_config.clone()
+            },
             "node 1001 answers there, not 1002",
         ),
         // In this last case the first node can reach the new one.
@@ -431,8 +480,12 @@ async fn data_of_another_cluster_is_refused_on_join() {
     let other = Node::open_with(folders[1].path(), &single).await.unwrap();
     write_messages(&other, 1).await;
     other.close().await;
-    let refused = Node::open_with(folders[1].path(), &join_config).await.err().expect("another cluster answers").to_string();
-    assert!(refused.contains("start with an empty data folder") && refused.contains("remove cluster.seed"), "{refused}");
+    let refused =
+        Node::open_with(folders[1].path(), &join_config).await.err().expect("another cluster answers").to_string();
+    assert!(
+        refused.contains("start with an empty data folder") && refused.contains("remove cluster.seed"),
+        "{refused}"
+    );
 
     first.close().await;
     let other = Node::open_with(folders[1].path(), &join_config).await.unwrap();
@@ -447,8 +500,12 @@ async fn follower_compacts_removed_messages() {
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
     // The first retention check also finds removed messages, so it is postponed.
     let retention = Retention { min_age: WAIT_TIMEOUT * 1_000, ..Retention::default() };
-    let follower =
-        Node::open_with(folders[1].path(), &Config { retention, ..joining_config(folders[1].path(), 1002, first_port) }).await.unwrap();
+    let follower = Node::open_with(
+        folders[1].path(),
+        &Config { retention, ..joining_config(folders[1].path(), 1002, first_port) },
+    )
+    .await
+    .unwrap();
     let mut client = Client::connect(&first.socket).await;
     let mut payload = vec![0; 500_000];
     for id in 1..=9 {

@@ -1,4 +1,5 @@
-//! Tests conversations, pending updates and recorded syncs (`docs/cluster.md` §7), with a node in this process and a real socket.
+//! Tests conversations, pending updates and recorded syncs (`docs/cluster.md` §7), with a node in this process and a
+//! real socket.
 
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
@@ -35,10 +36,18 @@ async fn propose(client: &mut Client, commands: Vec<pb::Command>) -> u64 {
     }
 }
 
-/// Returns the channel and the positions `read`, `deleted` and `commands` of each conversation, and whether there are more.
-async fn conversations(client: &mut Client, uid: &str, after: Option<&str>, limit: u32) -> (Vec<(String, [u32; 3])>, bool) {
+/// Returns the channel and the positions `read`, `deleted` and `commands` of each conversation, and whether there are
+/// more.
+async fn conversations(
+    client: &mut Client,
+    uid: &str,
+    after: Option<&str>,
+    limit: u32,
+) -> (Vec<(String, [u32; 3])>, bool) {
     let request = pb::ConversationsRequest { uid: uid.into(), after: after.map(group_channel), limit };
-    let Ok(ReplyResult::Conversations(reply)) = client.call(Op::Conversations(request)).await else { unreachable!("no conversations") };
+    let Ok(ReplyResult::Conversations(reply)) = client.call(Op::Conversations(request)).await else {
+        unreachable!("no conversations")
+    };
     let row = |row: pb::Conversation| (row.channel.expect("a channel").id, [row.read, row.deleted, row.commands]);
     (reply.conversations.into_iter().map(row).collect(), reply.more)
 }
@@ -56,8 +65,9 @@ async fn members_of_many_shards_join_in_one_request() {
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let uids: Vec<String> = (0..2000).map(|n| format!("u{n}")).collect();
-    let joined =
-        |uid: &String| conversation_command(pb::ConversationChange { read: Some(7), ..conversation_change(uid, "g", pb::How::Join) });
+    let joined = |uid: &String| {
+        conversation_command(pb::ConversationChange { read: Some(7), ..conversation_change(uid, "g", pb::How::Join) })
+    };
     propose(&mut client, uids.iter().map(joined).collect()).await;
     for uid in ["u0", "u77", "u1999"] {
         assert_eq!(conversations(&mut client, uid, None, 10).await, (vec![("g".into(), [7, 0, 0])], false));
@@ -65,11 +75,16 @@ async fn members_of_many_shards_join_in_one_request() {
     for channel in ["a", "b____cmd", "c"] {
         propose(&mut client, vec![conversation_command(conversation_change("u0", channel, pb::How::IfMissing))]).await;
     }
-    let names = |(rows, more): (Vec<(String, [u32; 3])>, bool)| (rows.into_iter().map(|row| row.0).collect::<Vec<_>>(), more);
-    assert_eq!(names(conversations(&mut client, "u0", None, 3).await), (vec!["a".into(), "b".into(), "c".into()], true));
+    let names =
+        |(rows, more): (Vec<(String, [u32; 3])>, bool)| (rows.into_iter().map(|row| row.0).collect::<Vec<_>>(), more);
+    assert_eq!(
+        names(conversations(&mut client, "u0", None, 3).await),
+        (vec!["a".into(), "b".into(), "c".into()], true)
+    );
     assert_eq!(names(conversations(&mut client, "u0", Some("c"), 3).await), (vec!["g".into()], false));
-    let query_for =
-        |uid: &str, channel: &str| Of::Conversation(pb::ConversationKey { uid: uid.into(), channel: Some(group_channel(channel)) });
+    let query_for = |uid: &str, channel: &str| {
+        Of::Conversation(pb::ConversationKey { uid: uid.into(), channel: Some(group_channel(channel)) })
+    };
     let found = client.lookup(query_for("u0", "b____cmd")).await.conversation.expect("a conversation");
     assert_eq!((found.channel, found.kinds), (Some(group_channel("b")), pb::Kinds::Both.into()));
     assert_eq!(client.lookup(query_for("u1", "b")).await.conversation, None);
@@ -88,7 +103,10 @@ async fn pending_update_survives_restart_until_cleared() {
         last: 5,
         ..Default::default()
     };
-    let both = vec![command("g", Change::Owe(pending(pb::How::Leave, "a"))), command("g", Change::Owe(pending(pb::How::Join, "b")))];
+    let both = vec![
+        command("g", Change::Owe(pending(pb::How::Leave, "a"))),
+        command("g", Change::Owe(pending(pb::How::Join, "b"))),
+    ];
     let first = propose(&mut client, both).await;
     let second = propose(&mut client, vec![command("g", Change::Owe(pending(pb::How::Join, "c")))]).await;
     let third = propose(&mut client, vec![command("g", Change::Owe(pending(pb::How::Leave, "c")))]).await;
@@ -122,7 +140,8 @@ async fn sync_ack_advances_commands_of_existing_conversations() {
     )
     .await;
     let position = |channel: &str, seq| pb::Position { channel: Some(group_channel(channel)), seq };
-    let sync = pb::Offer { uid: "ann".into(), channels: vec![position("a____cmd", 4), position("left", 9), position("b", 2)] };
+    let sync =
+        pb::Offer { uid: "ann".into(), channels: vec![position("a____cmd", 4), position("left", 9), position("b", 2)] };
     propose(&mut client, vec![command("ann", Change::Offer(sync))]).await;
     let ack = || command("ann", Change::Ack(pb::Ack { uid: "ann".into(), seq: 2 }));
     propose(&mut client, vec![ack(), ack()]).await;
@@ -137,9 +156,13 @@ async fn head_reports_last_sent_seq_of_every_sender() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    // Eight users write in turn. The row of the channel holds only the last four senders, so the others move to index rows.
+    // Eight users write in turn. The row of the channel holds only the last four senders, so the others move to index
+    // rows.
     for id in 1..=20 {
-        client.append(append_request(&[("g", vec![TestMessage::new(id, &format!("u{}", id % 8), "", b"x")])])).await.unwrap();
+        client
+            .append(append_request(&[("g", vec![TestMessage::new(id, &format!("u{}", id % 8), "", b"x")])]))
+            .await
+            .unwrap();
     }
     client.append(append_request(&[("g", vec![TestMessage::new(21, "____system", "", b"x")])])).await.unwrap();
     for (uid, last_sent_seq) in [("u0", 16), ("u1", 17), ("u4", 20), ("u5", 13), ("u7", 15), ("nobody", 0), ("", 0)] {
@@ -163,11 +186,19 @@ async fn recent_messages_stop_at_response_size_limit() {
     let mut client = Client::connect(&node.socket).await;
     for id in 1..=9 {
         client
-            .append(append_request(&[(&format!("g{}", id % 3), vec![TestMessage::new(id, "ann", "", &vec![7; 900_000])])]))
+            .append(append_request(&[(
+                &format!("g{}", id % 3),
+                vec![TestMessage::new(id, "ann", "", &vec![7; 900_000])],
+            )]))
             .await
             .unwrap();
     }
-    let head = |channel: &str, floor| pb::HeadOf { channel: Some(group_channel(channel)), uid: "ann".into(), floor, ..Default::default() };
+    let head = |channel: &str, floor| pb::HeadOf {
+        channel: Some(group_channel(channel)),
+        uid: "ann".into(),
+        floor,
+        ..Default::default()
+    };
     let channels = [head("g0", 2), head("none", 0), head("g1", 0), head("g2", 0), head("g1", 3)];
     let mut responses = Vec::new();
     while responses.len() < channels.len() {
@@ -176,8 +207,9 @@ async fn recent_messages_stop_at_response_size_limit() {
         assert!(responses.is_empty() != (reply.channels.len() == 2), "the first answer has room for six messages");
         responses.extend(reply.channels);
     }
-    let seqs =
-        |recent: &pb::Recent| StoredMessage::read_all(&recent.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>();
+    let seqs = |recent: &pb::Recent| {
+        StoredMessage::read_all(&recent.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>()
+    };
     assert_eq!(responses.iter().map(seqs).collect::<Vec<_>>(), [vec![3], vec![], vec![1, 2, 3], vec![1, 2, 3], vec![]]);
     assert_eq!(responses.iter().map(|recent| recent.head.unwrap().own).collect::<Vec<_>>(), [3, 0, 3, 3, 3]);
     node.close().await;

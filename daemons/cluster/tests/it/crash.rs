@@ -25,8 +25,11 @@ struct PendingAppend {
 type MessageKey = (String, String);
 
 fn message_key(append: &PendingAppend, message: &TestMessage) -> MessageKey {
-    let key =
-        if message.client_msg_no.is_empty() { message.id.to_string() } else { format!("{}/{}", message.from_uid, message.client_msg_no) };
+    let key = if message.client_msg_no.is_empty() {
+        message.id.to_string()
+    } else {
+        format!("{}/{}", message.from_uid, message.client_msg_no)
+    };
     (append.channel.clone(), key)
 }
 
@@ -60,7 +63,12 @@ async fn make_appends(client: &mut Client, round: usize, history: &mut History) 
     for n in 0..REQUESTS_PER_ROUND {
         let messages = (0..1 + n % 3).map(|k| {
             let msg_no = if n % 5 == 0 { String::new() } else { format!("{round}-{n}-{k}") };
-            TestMessage::new(ids.next().expect("enough ids"), &format!("u{}", n % 4), &msg_no, format!("{round}.{n}.{k}").as_bytes())
+            TestMessage::new(
+                ids.next().expect("enough ids"),
+                &format!("u{}", n % 4),
+                &msg_no,
+                format!("{round}.{n}.{k}").as_bytes(),
+            )
         });
         appends.push(PendingAppend { channel: format!("group{}", n % CHANNELS), messages: messages.collect() });
     }
@@ -68,7 +76,12 @@ async fn make_appends(client: &mut Client, round: usize, history: &mut History) 
 }
 
 /// Sends all requests, and reads at most `acks` replies. Returns the requests that were not acknowledged.
-async fn send_appends(client: &mut Client, appends: Vec<PendingAppend>, acks: usize, history: &mut History) -> Vec<PendingAppend> {
+async fn send_appends(
+    client: &mut Client,
+    appends: Vec<PendingAppend>,
+    acks: usize,
+    history: &mut History,
+) -> Vec<PendingAppend> {
     let mut in_flight = BTreeMap::new();
     for appends in appends {
         let request = append_request(&[(&appends.channel, appends.messages.clone())]);
@@ -92,7 +105,8 @@ async fn sigkill_loses_no_acknowledged_message() {
     for round in 0..ROUNDS {
         let daemon = Daemon::start(folder.path(), "cluster:\n  slotGroupCount: 4\n");
         let mut client = Client::connect(&daemon.socket).await;
-        // First repeat the requests with an unknown outcome. Then repeat all acknowledged ones, which must change nothing.
+        // First repeat the requests with an unknown outcome. Then repeat all acknowledged ones, which must change
+        // nothing.
         let unacked = send_appends(&mut client, std::mem::take(&mut unknown_outcome), usize::MAX, &mut history).await;
         assert!(unacked.is_empty());
         assert!(send_appends(&mut client, all.clone(), usize::MAX, &mut history).await.is_empty());
@@ -110,14 +124,19 @@ async fn sigkill_loses_no_acknowledged_message() {
     assert_eq!(daemon.stop().await, 0, "a clean stop");
 }
 
-#[expect(clippy::unwrap_used, clippy::expect_used, reason = "helper of a test: a failure here is a failure of the test")]
-/// Returns channel and sequence of all stored messages. Checks that there are no gaps, and that each message has its acknowledged id and
-/// sequence.
+#[expect(
+    clippy::unwrap_used,
+    clippy::expect_used,
+    reason = "helper of a test: a failure here is a failure of the test"
+)]
+/// Returns channel and sequence of all stored messages. Checks that there are no gaps, and that each message has its
+/// acknowledged id and sequence.
 async fn read_all(client: &mut Client, history: &History) -> HashSet<(String, u64)> {
     let mut log = HashSet::new();
     for n in 0..CHANNELS {
         let channel = format!("group{n}");
-        let request = pb::ReadRequest { channel: Some(group_channel(&channel)), first: 0, last: 0, limit: 10_000, newest: false };
+        let request =
+            pb::ReadRequest { channel: Some(group_channel(&channel)), first: 0, last: 0, limit: 10_000, newest: false };
         let read = client.read(request).await;
         let rows = StoredMessage::read_all(&read.records).unwrap();
         let seqs: Vec<u64> = rows.iter().map(|row| row.message_seq).collect();
@@ -129,7 +148,8 @@ async fn read_all(client: &mut Client, history: &History) -> HashSet<(String, u6
                 msg_no => format!("{}/{msg_no}", row.message.from_uid),
             };
             assert!(keys.insert(key.clone()), "{key} is stored twice in {channel}");
-            let id_and_seq = history.acknowledged.get(&(channel.clone(), key)).expect("everything was acknowledged in the end");
+            let id_and_seq =
+                history.acknowledged.get(&(channel.clone(), key)).expect("everything was acknowledged in the end");
             assert_eq!(*id_and_seq, (row.message.message_id, row.message_seq));
             log.insert((channel.clone(), row.message_seq));
         }

@@ -1,5 +1,5 @@
-//! Tests that the state machines are deterministic: the same commands give the same rows and responses, regardless of batch sizes and
-//! restarts.
+//! Tests that the state machines are deterministic: the same commands give the same rows and responses, regardless of
+//! batch sizes and restarts.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,8 +8,9 @@ use proptest::prelude::*;
 use tokio::sync::watch;
 use wk_cluster::channel::ChannelMachine;
 use wk_cluster::channel::command::{
-    CHANGE_VERSION, CursorChange, Delete, Edit, Import, RETENTION_VERSION, RemoveChannel, SENDERS_VERSION, Trim, VERSION, begin_append,
-    encode_cursors, encode_delete, encode_edit, encode_import, encode_loss, encode_remove_channel, encode_trims,
+    CHANGE_VERSION, CursorChange, Delete, Edit, Import, RETENTION_VERSION, RemoveChannel, SENDERS_VERSION, Trim,
+    VERSION, begin_append, encode_cursors, encode_delete, encode_edit, encode_import, encode_loss,
+    encode_remove_channel, encode_trims,
 };
 use wk_cluster::ids::NewestId;
 use wk_cluster::metrics::ApplyMetrics;
@@ -46,10 +47,16 @@ fn hash_bytes(hash: u64) -> [u8; 8] {
 }
 
 /// Applies `commands` in chunks of the given sizes (repeated); a chunk of size 0 restarts the machine.
-fn apply_in_chunks<M: StateMachine>(new_machine: impl Fn(DataDb) -> M, commands: &[Bytes], chunks: &[usize]) -> (u64, Vec<Bytes>) {
+fn apply_in_chunks<M: StateMachine>(
+    new_machine: impl Fn(DataDb) -> M,
+    commands: &[Bytes],
+    chunks: &[usize],
+) -> (u64, Vec<Bytes>) {
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
-    let folder =
-        tempfile::Builder::new().prefix(&format!("apply-{}", NEXT_RUN.fetch_add(1, Ordering::Relaxed))).tempdir().expect("a folder");
+    let folder = tempfile::Builder::new()
+        .prefix(&format!("apply-{}", NEXT_RUN.fetch_add(1, Ordering::Relaxed)))
+        .tempdir()
+        .expect("a folder");
     let db = DataDb::open(folder.path(), &Options::default()).expect("a database");
     let mut machine = new_machine(db.clone());
     machine.applied_record().expect("a record");
@@ -64,7 +71,8 @@ fn apply_in_chunks<M: StateMachine>(new_machine: impl Fn(DataDb) -> M, commands:
             continue;
         }
         let entry = |n: usize| Entry { index: n as u64 + 1, term: 1, command: commands[n].clone() };
-        let context = ApplyContext { applied_record: Bytes::from_static(b"r"), index: (offset + size) as u64, is_replay: false };
+        let context =
+            ApplyContext { applied_record: Bytes::from_static(b"r"), index: (offset + size) as u64, is_replay: false };
         responses.extend(machine.apply(&context, (offset..offset + size).map(entry).collect()).expect("a batch"));
         offset += size;
     }
@@ -85,18 +93,23 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
         let from = if from == 0 { "____system".to_owned() } else { format!("u{from}") };
         TestMessage::new(channel_id, &from, &msg_no, &[payload])
     });
-    let frame = (0..4_u8, prop::collection::vec(message, 0..4)).prop_map(|(channel, messages)| (format!("c{channel}"), messages));
-    let append = (VERSION..=SENDERS_VERSION, 0..9_i64, prop::collection::vec(frame, 1..4)).prop_map(|(version, now, list)| {
-        let list: Vec<(&str, Vec<TestMessage>)> = list.iter().map(|(channel, messages)| (channel.as_str(), messages.clone())).collect();
-        let mut command = begin_append(version, now * 700, 0);
-        command.put_slice(&encode_batches(&list));
-        command.freeze()
-    });
+    let frame = (0..4_u8, prop::collection::vec(message, 0..4))
+        .prop_map(|(channel, messages)| (format!("c{channel}"), messages));
+    let append =
+        (VERSION..=SENDERS_VERSION, 0..9_i64, prop::collection::vec(frame, 1..4)).prop_map(|(version, now, list)| {
+            let list: Vec<(&str, Vec<TestMessage>)> =
+                list.iter().map(|(channel, messages)| (channel.as_str(), messages.clone())).collect();
+            let mut command = begin_append(version, now * 700, 0);
+            command.put_slice(&encode_batches(&list));
+            command.freeze()
+        });
     let version = prop_oneof![Just(VERSION), Just(RETENTION_VERSION)];
-    let cursor = (version, 0..2_u8, 0..1024_u16, 0..2000_u64, any::<bool>()).prop_map(|(version, consumer, bucket, index, remove)| {
-        let consumer = if consumer == 0 { "dispatch" } else { "webhook" };
-        encode_cursors(version, [CursorChange { consumer, bucket, index, remove }].into_iter())
-    });
+    let cursor = (version, 0..2_u8, 0..1024_u16, 0..2000_u64, any::<bool>()).prop_map(
+        |(version, consumer, bucket, index, remove)| {
+            let consumer = if consumer == 0 { "dispatch" } else { "webhook" };
+            encode_cursors(version, [CursorChange { consumer, bucket, index, remove }].into_iter())
+        },
+    );
     // Broken commands keep a known version byte, because an unknown version stops the state machine by design.
     let malformed = prop::collection::vec(any::<u8>(), 0..40).prop_map(|mut bytes| {
         bytes.insert(0, 1);
@@ -104,7 +117,8 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
     });
     let trims = prop::collection::vec((0..4_u8, 0..30_u64, 0..9_u32), 1..4).prop_map(|trims| {
         let ids: Vec<String> = trims.iter().map(|(channel, ..)| format!("c{channel}")).collect();
-        let trim = |(channel_id, (_, first_seq, first_time_s))| Trim { channel_type: 2, channel_id, first_seq, first_time_s };
+        let trim =
+            |(channel_id, (_, first_seq, first_time_s))| Trim { channel_type: 2, channel_id, first_seq, first_time_s };
         encode_trims(&ids.iter().map(String::as_str).zip(trims).map(trim).collect::<Vec<_>>())
     });
     let delete = (0..4_u8, prop::collection::vec(1..30_u64, 0..4)).prop_map(|(channel, seqs)| {
@@ -112,17 +126,26 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
         encode_delete(&Delete { channel_type: 2, channel_id: &format!("c{channel}"), messages })
     });
     let remove_channel = (0..4_u8, 0..9_u64).prop_map(|(channel, last_seq)| {
-        encode_remove_channel(&RemoveChannel { channel_type: 2, channel_id: &format!("c{channel}"), last_seq, message_ids: Vec::new() })
+        encode_remove_channel(&RemoveChannel {
+            channel_type: 2,
+            channel_id: &format!("c{channel}"),
+            last_seq,
+            message_ids: Vec::new(),
+        })
     });
-    // An import applies only if `after` matches the end of the channel. Small random values match often enough, and 0 matches a new
-    // channel.
+    // An import applies only if `after` matches the end of the channel. Small random values match often enough, and 0
+    // matches a new channel.
     let import = (0..4_u8, 0..4_u64, prop::collection::vec((1..4_u64, 0..3_u8), 0..4), any::<bool>()).prop_map(
         |(channel, after, old_messages, has_more)| {
             let (mut records, mut seq) = (BytesMut::new(), after);
             for (step, msg_no) in old_messages {
                 seq += step;
-                let message =
-                    TestMessage::new(seq.cast_signed() + 100, "u1", &if msg_no == 0 { String::new() } else { format!("no{msg_no}") }, &[0]);
+                let message = TestMessage::new(
+                    seq.cast_signed() + 100,
+                    "u1",
+                    &if msg_no == 0 { String::new() } else { format!("no{msg_no}") },
+                    &[0],
+                );
                 StoredMessage::encode_from_row(&mut records, seq, &encode_row(9, &message.encode()));
             }
             let after_id = if after == 0 { 0 } else { after.cast_signed() + 100 };
@@ -138,28 +161,38 @@ fn channel_command() -> impl Strategy<Value = Bytes> {
     );
     // Most edits expect version 0, which is usually right, because few messages are edited twice.
     let version = prop_oneof![4 => Just(0), 2 => 1..3_u32];
-    let edit = (0..4_u8, 1..12_u64, version, 0..9_i64, 0..4_u8).prop_map(|(channel, seq, expected_version, now, msg_no)| {
-        let message =
-            TestMessage::new(seq.cast_signed() + 100, "u1", &if msg_no == 0 { String::new() } else { format!("no{msg_no}") }, b"new");
-        let row = encode_row(9, &encode_with_original_hash(&message.as_record(), Some(hash_payload(&[msg_no % 2]))));
-        let channel_id = format!("c{channel}");
-        encode_edit(&Edit {
-            now_ms: now * 700,
-            channel_type: 2,
-            channel_id: &channel_id,
-            seq,
-            expected_version,
-            request_hash: u64::from(msg_no % 2),
-            row: &row,
-            change: pb::MessageChange::Unspecified,
-        })
-    });
+    let edit =
+        (0..4_u8, 1..12_u64, version, 0..9_i64, 0..4_u8).prop_map(|(channel, seq, expected_version, now, msg_no)| {
+            let message = TestMessage::new(
+                seq.cast_signed() + 100,
+                "u1",
+                &if msg_no == 0 { String::new() } else { format!("no{msg_no}") },
+                b"new",
+            );
+            let row =
+                encode_row(9, &encode_with_original_hash(&message.as_record(), Some(hash_payload(&[msg_no % 2]))));
+            let channel_id = format!("c{channel}");
+            encode_edit(&Edit {
+                now_ms: now * 700,
+                channel_type: 2,
+                channel_id: &channel_id,
+                seq,
+                expected_version,
+                request_hash: u64::from(msg_no % 2),
+                row: &row,
+                change: pb::MessageChange::Unspecified,
+            })
+        });
     let loss = (0..9_i64).prop_map(|now| encode_loss(now * 700));
-    prop_oneof![6 => append, 2 => cursor, 1 => malformed, 1 => trims, 1 => delete, 2 => remove_channel, 4 => import, 6 => edit, 1 => loss]
+    prop_oneof![6 => append, 2 => cursor, 1 => malformed, 1 => trims, 1 => delete, 2 => remove_channel, 4 => import,
+        6 => edit, 1 => loss]
 }
 
 fn shard_command() -> impl Strategy<Value = Bytes> {
-    let list = |n: u8| pb::ListKey { list: i32::from(n % 5), channel: Some(pb::ChannelRef { id: "g".into(), r#type: u32::from(n % 2) }) };
+    let list = |n: u8| pb::ListKey {
+        list: i32::from(n % 5),
+        channel: Some(pb::ChannelRef { id: "g".into(), r#type: u32::from(n % 2) }),
+    };
     let change = (0..7_u8, 0..5_u8, prop::collection::vec(0..6_u8, 0..5)).prop_map(move |(kind, n, members)| {
         use pb::command::Change as C;
         let members = members.iter().map(|m| if *m == 0 { String::new() } else { format!("u{m}") }).collect();
@@ -210,7 +243,10 @@ fn journal_truncation_is_deterministic_across_restarts() {
     let mut commands = Vec::new();
     for n in 1..=1_500_i64 {
         let mut command = begin_append(VERSION, n, 0);
-        command.put_slice(&encode_batches(&[(if n % 3 == 0 { "a" } else { "b" }, vec![TestMessage::new(n, "u", "", b"x")])]));
+        command.put_slice(&encode_batches(&[(
+            if n % 3 == 0 { "a" } else { "b" },
+            vec![TestMessage::new(n, "u", "", b"x")],
+        )]));
         commands.push(command.freeze());
         if n % 50 == 0 {
             let bucket = wk_types::Bucket::for_key(if n % 100 == 0 { "a" } else { "b" }).index();

@@ -8,7 +8,8 @@ use wk_types::NodeId;
 
 use crate::client::{Client, TestMessage, append_request};
 use crate::clustering::{
-    first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_serving_node, wait_until, write_messages,
+    first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_serving_node,
+    wait_until, write_messages,
 };
 use crate::node::Node;
 
@@ -22,7 +23,9 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
     // Store enough data that a snapshot has to be staged on disk.
     for id in 1..=400 {
         assert_eq!(
-            client.append(append_request(&[("g", vec![TestMessage::new(id, "ann", "", &[7; 30_000])])])).await.unwrap()[0].error,
+            client.append(append_request(&[("g", vec![TestMessage::new(id, "ann", "", &[7; 30_000])])])).await.unwrap()
+                [0]
+            .error,
             None
         );
     }
@@ -33,20 +36,27 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
     let join_config = joining_config(folders[1].path(), 1002, first_port);
     let full = Config { disk_reserve_bytes: u64::MAX, ..join_config.clone() };
     let second = Node::open_with(folders[1].path(), &full).await.unwrap();
-    let state = async || -> Option<NodeState> { list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1002) };
+    let state =
+        async || -> Option<NodeState> { list_nodes(&first).await.nodes.into_iter().find(|node| node.id == 1002) };
     wait_until("a reason for operators", async || {
         state().await.is_some_and(|node| {
-            node.waits_for.iter().any(|reason| reason.contains("no room for its copies") && reason.contains("storage.diskReserve"))
+            node.waits_for
+                .iter()
+                .any(|reason| reason.contains("no room for its copies") && reason.contains("storage.diskReserve"))
         })
     })
     .await;
     assert!(state().await.is_some_and(|node| !node.whole));
     let data_files = std::fs::read_dir(folders[1].path().join("cluster/data")).unwrap();
-    assert!(!data_files.flatten().any(|file| file.file_name().to_string_lossy().starts_with("copy-")), "files of the copy stay");
+    assert!(
+        !data_files.flatten().any(|file| file.file_name().to_string_lossy().starts_with("copy-")),
+        "files of the copy stay"
+    );
 
     second.close().await;
     let second = Node::open_with(folders[1].path(), &join_config).await.unwrap();
-    wait_until("a whole copy", async || state().await.is_some_and(|node| node.whole && node.waits_for.is_empty())).await;
+    wait_until("a whole copy", async || state().await.is_some_and(|node| node.whole && node.waits_for.is_empty()))
+        .await;
     for node in [second, first] {
         node.close().await;
     }
@@ -58,9 +68,11 @@ async fn full_disk_triggers_failover() {
     let first_port = free_port();
     let full = Config { disk_reserve_bytes: u64::MAX, ..first_node_config(folders[0].path(), first_port) };
     let first = Node::open_with(folders[0].path(), &full).await.unwrap();
-    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let second =
+        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let mut client = Client::connect(&first.socket).await;
-    let is_refused = async || client.append(append_request(&[("g", vec![TestMessage::new(1, "ann", "", b"text")])])).await.is_err();
+    let is_refused =
+        async || client.append(append_request(&[("g", vec![TestMessage::new(1, "ann", "", b"text")])])).await.is_err();
     wait_until("a full disk", is_refused).await;
     assert_eq!(list_nodes(&second).await.home, 1001, "no other node can serve yet");
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
@@ -74,7 +86,10 @@ async fn full_disk_triggers_failover() {
     let mut service = NodesClient::new(wk_rpc::dial(&second.socket).await.unwrap());
     let serving_node = list_nodes(&second).await.home;
     service.drain(DrainRequest { node: serving_node, drained: true }).await.unwrap();
-    wait_until("the last node with room serves", async || ![serving_node, 1001].contains(&list_nodes(&second).await.home)).await;
+    wait_until("the last node with room serves", async || {
+        ![serving_node, 1001].contains(&list_nodes(&second).await.home)
+    })
+    .await;
     write_messages(wait_for_serving_node(&[&second, &third]).await, 101).await;
     wait_for_equal_replicas(&[&first, &second, &third]).await;
     for node in [third, second, first] {

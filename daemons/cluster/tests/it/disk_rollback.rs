@@ -5,8 +5,8 @@ use std::fs;
 use tempfile::TempDir;
 
 use crate::clustering::{
-    first_node_config, free_port, joining_config, list_nodes, replicated_rows, wait_for_equal_replicas, wait_for_three_voters, wait_until,
-    write_messages,
+    first_node_config, free_port, joining_config, list_nodes, replicated_rows, wait_for_equal_replicas,
+    wait_for_three_voters, wait_until, write_messages,
 };
 use crate::node::Node;
 use crate::upgrade;
@@ -16,7 +16,8 @@ async fn node_recovers_lost_log_from_peers() {
     let folders: [TempDir; 3] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let second =
+        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let config = joining_config(folders[2].path(), 1003, first_port);
     let third = Node::open_with(folders[2].path(), &config).await.unwrap();
     wait_for_three_voters(&first).await;
@@ -86,7 +87,8 @@ async fn diverged_node_is_reset_from_snapshots() {
         wait_until("a copy like that of the others", async || has_diverged(&first) || is_in_sync()).await;
     }
     wait_for_equal_replicas(&[&first, &second, &third]).await;
-    wait_until("three nodes that count", async || list_nodes(serving_node).await.nodes.iter().all(|node| node.whole)).await;
+    wait_until("three nodes that count", async || list_nodes(serving_node).await.nodes.iter().all(|node| node.whole))
+        .await;
     let groups = first.engine().dispatch().shards.groups().list();
     assert!(groups.iter().any(|group| group.diverged_at_ms() == Some(77)));
     drop(groups);

@@ -13,12 +13,20 @@ fn edit_request(message_seq: u32, expected_version: u32, request_id: &str, paylo
     let channel = Some(group_channel("g1"));
     let request_id = request_id.into();
     let payload = payload.into();
-    pb::EditRequest { channel, message_seq, expected_version, request_id, payload, change: pb::MessageChange::BackendEdit.into() }
+    pb::EditRequest {
+        channel,
+        message_seq,
+        expected_version,
+        request_id,
+        payload,
+        change: pb::MessageChange::BackendEdit.into(),
+    }
 }
 
 /// Payloads and versions of all messages.
 async fn read_payloads(client: &mut Client) -> Vec<(String, u32)> {
-    let read = client.read(pb::ReadRequest { channel: Some(group_channel("g1")), limit: 99, ..Default::default() }).await;
+    let read =
+        client.read(pb::ReadRequest { channel: Some(group_channel("g1")), limit: 99, ..Default::default() }).await;
     let payload_and_version = |row: &StoredMessage<'_>| {
         (String::from_utf8_lossy(row.message.payload).into_owned(), row.last_edit.map_or(0, |edited| edited.version))
     };
@@ -45,7 +53,11 @@ async fn edit_is_idempotent_and_survives_restart() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let sent = vec![TestMessage::new(1, "ann", "n1", b"a"), TestMessage::new(2, "ann", "", b"b"), TestMessage::new(3, "ann", "n3", b"c")];
+    let sent = vec![
+        TestMessage::new(1, "ann", "n1", b"a"),
+        TestMessage::new(2, "ann", "", b"b"),
+        TestMessage::new(3, "ann", "n3", b"c"),
+    ];
     client.append(append_request(&[("g1", sent.clone())])).await.unwrap();
     let applied = client.edit(edit_request(1, 0, "r1", "A")).await.unwrap();
     assert_eq!((applied.result(), applied.version), (pb::EditResult::Done, 1));
@@ -61,7 +73,10 @@ async fn edit_is_idempotent_and_survives_restart() {
     // The sender got no acknowledgement and repeats the original messages. They must be recognised as duplicates.
     let duplicates = client.append(append_request(&[("g1", sent)])).await.unwrap().remove(0);
     assert_eq!((&*duplicates.message_seqs, &*duplicates.duplicates), (&[1, 2, 3][..], &[true; 3][..]));
-    client.call(Op::Delete(pb::FindRequest { channel: Some(group_channel("g1")), seqs: vec![2], ..Default::default() })).await.unwrap();
+    client
+        .call(Op::Delete(pb::FindRequest { channel: Some(group_channel("g1")), seqs: vec![2], ..Default::default() }))
+        .await
+        .unwrap();
     assert_eq!(client.edit(edit_request(2, 1, "r2", "B")).await.unwrap().result(), pb::EditResult::Missing);
     drop(client);
     node.close().await;

@@ -20,10 +20,20 @@ fn old_message(n: u32) -> TestMessage {
 fn import_request(channel: &str, after: u32, seqs: impl IntoIterator<Item = u32>, more: bool) -> pb::ImportRequest {
     let mut records = BytesMut::new();
     for seq in seqs {
-        StoredMessage::encode_from_row(&mut records, seq.into(), &encode_row(i64::from(seq) + 500, &old_message(seq).encode()));
+        StoredMessage::encode_from_row(
+            &mut records,
+            seq.into(),
+            &encode_row(i64::from(seq) + 500, &old_message(seq).encode()),
+        );
     }
     let after_id = if after == 0 { 0 } else { old_message(after).id };
-    pb::ImportRequest { channel: Some(group_channel(channel)), after_seq: after, after_id, records: records.freeze(), more }
+    pb::ImportRequest {
+        channel: Some(group_channel(channel)),
+        after_seq: after,
+        after_id,
+        records: records.freeze(),
+        more,
+    }
 }
 
 async fn import(client: &mut Client, request: pb::ImportRequest) -> Result<(bool, u32), pb::Error> {
@@ -37,7 +47,9 @@ async fn claimed_channels(client: &mut Client) -> Vec<String> {
     let (mut names, mut after) = (Vec::new(), Vec::new());
     loop {
         let request = pb::ChannelsRequest { claimed: true, limit: 1, after, ..Default::default() };
-        let Ok(ReplyResult::Channels(reply)) = client.call(Op::Channels(request)).await else { unreachable!("no answer") };
+        let Ok(ReplyResult::Channels(reply)) = client.call(Op::Channels(request)).await else {
+            unreachable!("no answer")
+        };
         names.extend(reply.channels.into_iter().map(|channel| channel.id));
         if reply.next.is_empty() {
             names.sort_unstable();
@@ -69,20 +81,35 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
     assert_eq!((progress.number, progress.message_id, progress.claimed), (200, old_message(200).id, true));
     // A client sends a new message and repeats an imported one. Only the new one is refused, with sequence 0.
     let both = client
-        .append(append_request(&[("g", vec![TestMessage::new(5000, "ben", "new", b"new"), TestMessage { id: 7000, ..old_message(200) }])]))
+        .append(append_request(&[(
+            "g",
+            vec![TestMessage::new(5000, "ben", "new", b"new"), TestMessage { id: 7000, ..old_message(200) }],
+        )]))
         .await
         .unwrap();
-    assert_eq!((&both[0].error, &*both[0].message_seqs, &*both[0].duplicates), (&None, &[0, 200][..], &[false, true][..]));
-    assert_eq!(import(&mut client, import_request("g", 100, 101..=300, true)).await, Ok((false, 200)), "it does not follow");
+    assert_eq!(
+        (&both[0].error, &*both[0].message_seqs, &*both[0].duplicates),
+        (&None, &[0, 200][..], &[false, true][..])
+    );
+    assert_eq!(
+        import(&mut client, import_request("g", 100, 101..=300, true)).await,
+        Ok((false, 200)),
+        "it does not follow"
+    );
     assert_eq!(import(&mut client, import_request("g", 200, [201, 205], false)).await, Ok((true, 205)));
     for channel in ["g____cmd", "empty"] {
         assert_eq!(import(&mut client, import_request(channel, 0, [], false)).await, Ok((true, 0)));
     }
     assert_eq!(claimed_channels(&mut client).await, [""; 0]);
 
-    // A repeated old message is a duplicate, and a new message gets the next sequence. The last import request can still be repeated.
-    let duplicate = client.append(append_request(&[("g", vec![TestMessage { id: 7000, ..old_message(205) }])])).await.unwrap();
-    assert_eq!((duplicate[0].message_ids[0], duplicate[0].message_seqs[0], duplicate[0].duplicates[0]), (old_message(205).id, 205, true));
+    // A repeated old message is a duplicate, and a new message gets the next sequence. The last import request can
+    // still be repeated.
+    let duplicate =
+        client.append(append_request(&[("g", vec![TestMessage { id: 7000, ..old_message(205) }])])).await.unwrap();
+    assert_eq!(
+        (duplicate[0].message_ids[0], duplicate[0].message_seqs[0], duplicate[0].duplicates[0]),
+        (old_message(205).id, 205, true)
+    );
     assert_eq!(client.append(new_message()).await.unwrap()[0].message_seqs, [206]);
     assert_eq!(import(&mut client, import_request("g", 200, [201, 205], false)).await, Ok((true, 206)));
     assert_eq!(
@@ -96,8 +123,11 @@ async fn claimed_channel_refuses_sends_until_import_ends() {
     for group in 0..4 {
         entries.extend(client.journal(pb::JournalRequest { group, limit: 100, ..Default::default() }).await.entries);
     }
-    let records: Vec<_> =
-        entries.iter().flat_map(|entry| StoredMessage::read_all(&entry.records).unwrap()).map(|row| row.message_seq).collect();
+    let records: Vec<_> = entries
+        .iter()
+        .flat_map(|entry| StoredMessage::read_all(&entry.records).unwrap())
+        .map(|row| row.message_seq)
+        .collect();
     assert_eq!(records, [206]);
     node.close().await;
 }
@@ -108,19 +138,30 @@ async fn imported_stream_events_are_removed_with_their_message() {
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let stream_ref = pb::EventsOf { channel: Some(group_channel("g")), client_msg_no: old_message(2).client_msg_no };
-    let key = pb::EventKey { key: "main".into(), text: "all of it".into(), status: pb::EventStatus::Closed.into(), ..Default::default() };
+    let key = pb::EventKey {
+        key: "main".into(),
+        text: "all of it".into(),
+        status: pb::EventStatus::Closed.into(),
+        ..Default::default()
+    };
     let events = pb::Events { revision: 1, writer: 1, keys: vec![key], ..Default::default() };
     let save = pb::EventsChange { of: Some(stream_ref.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
-    let stream = pb::StreamRow { channel: Some(group_channel("g")), from_uid: "ann".into(), message_id: old_message(2).id, deleted: false };
+    let stream = pb::StreamRow {
+        channel: Some(group_channel("g")),
+        from_uid: "ann".into(),
+        message_id: old_message(2).id,
+        deleted: false,
+    };
     // A save may be repeated.
     for command in [&save, &stream.put_command(&old_message(2).client_msg_no), &save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command.clone()] })).await.unwrap();
     }
     assert_eq!(import(&mut client, import_request("g", 0, 1..=3, false)).await, Ok((true, 3)));
     let mut stored_text = async || {
-        let Ok(ReplyResult::Events(reply)) =
-            client.call(Op::Events(pb::EventsRequest { of: vec![stream_ref.clone()], public: false, values_max: None })).await
+        let Ok(ReplyResult::Events(reply)) = client
+            .call(Op::Events(pb::EventsRequest { of: vec![stream_ref.clone()], public: false, values_max: None }))
+            .await
         else {
             unreachable!("no answer")
         };

@@ -1,4 +1,5 @@
-//! Tests a missing or damaged raft log, with the real binary and real files. The node must not start until the operator accepts the loss.
+//! Tests a missing or damaged raft log, with the real binary and real files. The node must not start until the operator
+//! accepts the loss.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -21,7 +22,10 @@ fn raft_dir_config(disk: &Path, extra: &str) -> String {
 /// Appends messages with these ids, one entry each.
 async fn send(client: &mut Client, ids: std::ops::Range<i64>) {
     for id in ids {
-        let stored = client.append(append_request(&[("g", vec![TestMessage::new(id, "ann", "", b"text")])])).await.expect("an answer");
+        let stored = client
+            .append(append_request(&[("g", vec![TestMessage::new(id, "ann", "", b"text")])]))
+            .await
+            .expect("an answer");
         assert!(stored[0].error.is_none(), "{stored:?}");
     }
 }
@@ -78,7 +82,11 @@ async fn unmounted_log_disk_refuses_start_until_loss_is_accepted() {
         daemon.kill();
     }
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, ""));
-    assert_eq!(last_seq(&mut Client::connect(&daemon.socket).await).await, 50, "what was acknowledged after the loss survives a kill");
+    assert_eq!(
+        last_seq(&mut Client::connect(&daemon.socket).await).await,
+        50,
+        "what was acknowledged after the loss survives a kill"
+    );
 }
 
 #[tokio::test]
@@ -140,7 +148,8 @@ async fn torn_tail_is_truncated_and_damage_needs_acceptance() {
     fs::File::options().write(true).open(&path).unwrap().write_all_at(&[0; 40], offset).unwrap();
     let (code, stderr) = Daemon::start(folder.path(), &raft_dir_config(&disk, "")).wait_for_exit();
     assert_eq!(code, 78, "{stderr}");
-    let accept_token = stderr.split("storage.acceptLogLoss: ").nth(1).and_then(|rest| rest.split('`').next()).expect("a way out");
+    let accept_token =
+        stderr.split("storage.acceptLogLoss: ").nth(1).and_then(|rest| rest.split('`').next()).expect("a way out");
     let name = path.file_name().unwrap().to_str().unwrap();
     assert!(accept_token.starts_with(&format!("{name}:")) && stderr.contains(&disk.display().to_string()), "{stderr}");
     let daemon = Daemon::start(folder.path(), &raft_dir_config(&disk, &format!("  acceptLogLoss: {accept_token}\n")));

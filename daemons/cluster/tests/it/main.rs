@@ -1,4 +1,5 @@
-//! Tests of the cluster daemon at three levels: the state machines alone, a node in the test process, and the real binary.
+//! Tests of the cluster daemon at three levels: the state machines alone, a node in the test process, and the real
+//! binary.
 
 mod backend_outage;
 mod backup_restore;

@@ -1,5 +1,5 @@
-//! Tests conversations with random sequences of events, called *scenarios*. The state machines must agree with a simple model. Each run
-//! generates a few hundred new scenarios; set `PROPTEST_CASES=10000` for more.
+//! Tests conversations with random sequences of events, called *scenarios*. The state machines must agree with a simple
+//! model. Each run generates a few hundred new scenarios; set `PROPTEST_CASES=10000` for more.
 
 mod conversation_model;
 mod edits;
@@ -59,7 +59,8 @@ enum Event {
     Send(usize, usize, bool),
     /// Repeats the newest message of a channel.
     Resend(usize),
-    /// Creates a missing conversation, as a worker does for a first message. Fields: channel, user, whether the message is a command.
+    /// Creates a missing conversation, as a worker does for a first message. Fields: channel, user, whether the message
+    /// is a command.
     FirstMessage(usize, usize, bool),
     /// Changes a member list. Fields: channel, user, true to join or false to leave.
     ChangeMember(usize, usize, bool),
@@ -85,10 +86,13 @@ fn event() -> impl Strategy<Value = Event> {
     // One user fetches most commands, so that requests of this user's devices overlap.
     let fetcher = prop_oneof![3 => Just(0), 1 => 0..USERS];
     prop_oneof![
-        300 => (channel.clone(), 0..SENDERS, prop::bool::weighted(0.4)).prop_map(|(c, w, is_command)| Event::Send(c, w, is_command)),
+        300 => (channel.clone(), 0..SENDERS, prop::bool::weighted(0.4))
+            .prop_map(|(c, w, is_command)| Event::Send(c, w, is_command)),
         30 => channel.prop_map(Event::Resend),
-        70 => (channel_user.clone(), any::<bool>()).prop_map(|((c, u), is_command)| Event::FirstMessage(c, u, is_command)),
-        150 => (channel_user.clone(), prop::bool::weighted(0.7)).prop_map(|((c, u), joins)| Event::ChangeMember(c, u, joins)),
+        70 => (channel_user.clone(), any::<bool>())
+            .prop_map(|((c, u), is_command)| Event::FirstMessage(c, u, is_command)),
+        150 => (channel_user.clone(), prop::bool::weighted(0.7))
+            .prop_map(|((c, u), joins)| Event::ChangeMember(c, u, joins)),
         80 => (1..4_usize).prop_map(Event::ApplyPending),
         90 => (channel_user.clone(), 0..4_u32).prop_map(|((c, u), remaining)| Event::Read(c, u, remaining)),
         30 => channel_user.clone().prop_map(|(c, u)| Event::Delete(c, u)),
@@ -123,7 +127,10 @@ impl Scenario<'_> {
 
     fn channel(&self, channel: usize, is_command: bool) -> pb::ChannelRef {
         let (name, kind) = CHANNELS[channel];
-        pb::ChannelRef { id: format!("{name}-{}{}", self.run_id, if is_command { "____cmd" } else { "" }), r#type: u32::from(kind.0) }
+        pb::ChannelRef {
+            id: format!("{name}-{}{}", self.run_id, if is_command { "____cmd" } else { "" }),
+            r#type: u32::from(kind.0),
+        }
     }
 
     fn propose(&mut self, routing_id: String, changes: Vec<C>) -> u64 {
@@ -157,8 +164,12 @@ impl Scenario<'_> {
         match *event {
             Event::Send(channel, sender, is_command) => {
                 self.next_id += 1;
-                let message =
-                    TestMessage::new(self.next_id, &self.uid(sender), &format!("no{}", self.next_id % 3), &self.next_id.to_be_bytes());
+                let message = TestMessage::new(
+                    self.next_id,
+                    &self.uid(sender),
+                    &format!("no{}", self.next_id % 3),
+                    &self.next_id.to_be_bytes(),
+                );
                 self.append(channel, &message, is_command);
                 let logs = if is_command { &mut self.model.commands } else { &mut self.model.messages };
                 logs.entry(channel).or_default().push(sender);
@@ -171,7 +182,8 @@ impl Scenario<'_> {
             }
             Event::FirstMessage(channel, user, is_command) => {
                 let last = if is_command { self.model.last_command_seq(channel) } else { self.model.last_seq(channel) };
-                let (kinds, before) = (if is_command { pb::Kinds::Commands } else { pb::Kinds::Chat }, last.saturating_sub(1));
+                let (kinds, before) =
+                    (if is_command { pb::Kinds::Commands } else { pb::Kinds::Chat }, last.saturating_sub(1));
                 let change = pb::ConversationChange {
                     kinds: kinds.into(),
                     read: (!is_command).then_some(before),
@@ -184,12 +196,18 @@ impl Scenario<'_> {
             }
             Event::ChangeMember(channel, user, joins) => self.change_member(channel, user, joins),
             Event::ApplyPending(count) => self.apply_pending(count)?,
-            Event::Read(channel, user, remaining) => self.read(user, channel, self.model.last_seq(channel).saturating_sub(remaining), 0),
+            Event::Read(channel, user, remaining) => {
+                self.read(user, channel, self.model.last_seq(channel).saturating_sub(remaining), 0)
+            }
             Event::Delete(channel, user) => self.read(user, channel, 0, self.model.last_seq(channel)),
             Event::ReceiveCommand(channel, user, remaining) => {
                 let commands = self.model.last_command_seq(channel).saturating_sub(remaining);
                 let how = pb::How::IfPresent.into();
-                self.change_conversation(user, channel, pb::ConversationChange { commands: Some(commands), how, ..Default::default() });
+                self.change_conversation(
+                    user,
+                    channel,
+                    pb::ConversationChange { commands: Some(commands), how, ..Default::default() },
+                );
                 self.model.change(user, channel, (0, 0, commands), false);
             }
             Event::Sync(user, device, limit) => self.sync(user, device, limit)?,
@@ -229,10 +247,18 @@ impl Scenario<'_> {
         let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref.clone()) });
         let change = pb::ListChange { list, members: uids.clone() };
         let how = if is_join { pb::How::Join } else { pb::How::Leave }.into();
-        let pending = C::Owe(pb::Owe { channel: Some(channel_ref.clone()), how, uids, last, last_command, ..Default::default() });
-        let index = self.propose(channel_ref.id, vec![if is_join { C::Add(change) } else { C::Remove(change) }, pending]);
+        let pending =
+            C::Owe(pb::Owe { channel: Some(channel_ref.clone()), how, uids, last, last_command, ..Default::default() });
+        let index =
+            self.propose(channel_ref.id, vec![if is_join { C::Add(change) } else { C::Remove(change) }, pending]);
         self.pending_indexes.push(index);
-        self.model.pending_updates.push(PendingUpdate { channel, is_join, user, last_seq: last, last_command_seq: last_command });
+        self.model.pending_updates.push(PendingUpdate {
+            channel,
+            is_join,
+            user,
+            last_seq: last,
+            last_command_seq: last_command,
+        });
     }
 
     /// Applies the oldest pending updates as the owner of the channel would, after reading them from the database.
@@ -244,7 +270,9 @@ impl Scenario<'_> {
         for (update, index) in updates.into_iter().zip(indexes) {
             let channel = self.channel(update.channel, false);
             let bucket = u32::from(wk_types::Bucket::for_key(&channel.id).index());
-            let stored = read::pending_updates(&self.harness.db, &pb::OwedRequest { buckets: vec![bucket] }).expect("debts").owed;
+            let stored = read::pending_updates(&self.harness.db, &pb::OwedRequest { buckets: vec![bucket] })
+                .expect("debts")
+                .owed;
             let stored = stored.into_iter().find(|stored| stored.index == index).and_then(|stored| stored.owe);
             prop_assert!(stored.is_some(), "a debt is gone");
             let pending = stored.unwrap_or_default();
@@ -271,9 +299,14 @@ impl Scenario<'_> {
             let key = pb::ConversationKey { uid: self.uid(user), channel: Some(self.channel(channel, false)) };
             let row = read::conversation(&self.harness.db, &key).expect("a conversation");
             let Some(row) = row.filter(|row| row.kinds & pb::Kinds::Commands as i32 != 0) else { continue };
-            let log =
-                pb::HeadOf { channel: Some(self.channel(channel, true)), uid: String::new(), floor: row.commands, ..Default::default() };
-            let newest = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![log], limit: 1000 }).expect("commands");
+            let log = pb::HeadOf {
+                channel: Some(self.channel(channel, true)),
+                uid: String::new(),
+                floor: row.commands,
+                ..Default::default()
+            };
+            let newest = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![log], limit: 1000 })
+                .expect("commands");
             let records = StoredMessage::read_all(&newest.channels[0].records).expect("records");
             fetched.extend(records.iter().map(|row| (channel, u32::try_from(row.message_seq).expect("small"))));
         }
@@ -291,7 +324,9 @@ impl Scenario<'_> {
             batch.delete(Cf::Meta, keys::unacked_syncs(&uid).expect("a user"));
             self.harness.db.write(&batch).expect("a write");
         }
-        let channels = synced.iter().map(|(channel, seq)| pb::Position { channel: Some(self.channel(*channel, false)), seq: *seq });
+        let channels = synced
+            .iter()
+            .map(|(channel, seq)| pb::Position { channel: Some(self.channel(*channel, false)), seq: *seq });
         let record_sync = C::Offer(pb::Offer { uid: uid.clone(), channels: channels.collect() });
         self.propose(uid, vec![record_sync]);
         self.model.record_sync(user, synced);
@@ -304,7 +339,8 @@ impl Scenario<'_> {
         let db = &self.harness.db;
         for user in 0..USERS {
             let uid = self.uid(user);
-            let rows = read::conversations(db, &pb::ConversationsRequest { uid: uid.clone(), after: None, limit: 100 }).expect("rows");
+            let rows = read::conversations(db, &pb::ConversationsRequest { uid: uid.clone(), after: None, limit: 100 })
+                .expect("rows");
             let user_rows = self.model.rows.iter().filter(|((owner, _), _)| *owner == user);
             prop_assert_eq!(rows.conversations.len(), user_rows.clone().count());
             for ((_, channel), row) in user_rows {
@@ -312,20 +348,33 @@ impl Scenario<'_> {
                 let stored = rows.conversations.iter().find(|row| row.channel.as_ref() == Some(&channel_ref));
                 let kinds = i32::from(row.has_chat) + 2 * i32::from(row.has_commands);
                 let stored = stored.map(|row| (row.kinds, row.read, row.deleted, row.commands));
-                prop_assert_eq!(stored, Some((kinds, row.read, row.deleted, row.commands)), "{:?} of {}", channel_ref, uid);
+                prop_assert_eq!(
+                    stored,
+                    Some((kinds, row.read, row.deleted, row.commands)),
+                    "{:?} of {}",
+                    channel_ref,
+                    uid
+                );
                 let head =
-                    read_head(db, &pb::HeadOf { channel: Some(channel_ref), uid: uid.clone(), ..Default::default() }).expect("a head");
+                    read_head(db, &pb::HeadOf { channel: Some(channel_ref), uid: uid.clone(), ..Default::default() })
+                        .expect("a head");
                 let floor = row.read.max(row.deleted).max(head.own).max(head.first.saturating_sub(1));
                 prop_assert_eq!(head.last, self.model.last_seq(*channel));
-                prop_assert_eq!(head.last.saturating_sub(floor), self.model.unread(user, *channel), "unread of {} in {}", uid, channel);
+                prop_assert_eq!(
+                    head.last.saturating_sub(floor),
+                    self.model.unread(user, *channel),
+                    "unread of {} in {}",
+                    uid,
+                    channel
+                );
             }
         }
         Ok(())
     }
 }
 
-/// Runs one scenario. Scenarios share a `Harness`, because opening a database takes longer than most of them. Each has its own users and
-/// channels.
+/// Runs one scenario. Scenarios share a `Harness`, because opening a database takes longer than most of them. Each has
+/// its own users and channels.
 fn run_scenario(harness: &Mutex<Harness>, events: &[Event], bug: Option<InjectedBug>) -> Result<(), TestCaseError> {
     static NEXT_RUN: AtomicU64 = AtomicU64::new(0);
     let mut scenario = Scenario {
@@ -351,7 +400,8 @@ fn event_sequences() -> impl Strategy<Value = Vec<Event>> {
 fn conversations_match_the_model() {
     let harness = Mutex::new(Harness::new());
     let config = ProptestConfig::default().clone_with_source_file(file!());
-    if let Err(error) = TestRunner::new(config).run(&event_sequences(), |events| run_scenario(&harness, &events, None)) {
+    if let Err(error) = TestRunner::new(config).run(&event_sequences(), |events| run_scenario(&harness, &events, None))
+    {
         panic!("{error}");
     }
 }

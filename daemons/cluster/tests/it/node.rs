@@ -67,7 +67,8 @@ impl Node {
         let _old = std::fs::remove_file(&socket);
         let listener = UnixListener::bind(&socket).expect("a socket");
         let stop = CancellationToken::new();
-        let serving = wk_rpc::serve(listener, engine.routes(), wk_rpc::ServeOptions::default(), stop.clone().cancelled_owned());
+        let serving =
+            wk_rpc::serve(listener, engine.routes(), wk_rpc::ServeOptions::default(), stop.clone().cancelled_owned());
         let server = tokio::spawn(async move { serving.await.expect("served") });
         Ok(Self { engine, socket, stop, server })
     }
@@ -111,13 +112,19 @@ async fn appends_are_idempotent_and_can_be_read() {
     ]);
     let stored_message = client.append(first.clone()).await.unwrap();
     assert_eq!(stored_message[0].message_seqs, [1, 2]);
-    assert_eq!((stored_message[1].message_ids.as_slice(), stored_message[1].message_seqs.as_slice()), (&[13_i64][..], &[1_u64][..]));
+    assert_eq!(
+        (stored_message[1].message_ids.as_slice(), stored_message[1].message_seqs.as_slice()),
+        (&[13_i64][..], &[1_u64][..])
+    );
     let repeated = client.append(first).await.unwrap();
-    assert_eq!((repeated[0].message_seqs.as_slice(), repeated[0].duplicates.as_slice()), (&[1_u64, 2][..], &[true, true][..]));
+    assert_eq!(
+        (repeated[0].message_seqs.as_slice(), repeated[0].duplicates.as_slice()),
+        (&[1_u64, 2][..], &[true, true][..])
+    );
     assert_eq!(repeated[1].duplicates, [true]);
 
-    // A message with the same sender, client number and payload is a duplicate, even with another id or within one batch. With another
-    // payload it is a new message.
+    // A message with the same sender, client number and payload is a duplicate, even with another id or within one
+    // batch. With another payload it is a new message.
     let mixed = [
         TestMessage::new(21, "ann", "n1", b"a"),
         TestMessage::new(22, "ann", "n1", b"other"),
@@ -131,17 +138,23 @@ async fn appends_are_idempotent_and_can_be_read() {
     // Repeat both messages with this client number. The older one must be recognised too.
     let replayed = [TestMessage::new(11, "ann", "n1", b"a"), TestMessage::new(22, "ann", "n1", b"other")];
     let replayed = client.append(append_request(&[("g1", replayed.to_vec())])).await.unwrap();
-    assert_eq!((replayed[0].message_ids.as_slice(), replayed[0].message_seqs.as_slice()), (&[11_i64, 22][..], &[1_u64, 3][..]));
+    assert_eq!(
+        (replayed[0].message_ids.as_slice(), replayed[0].message_seqs.as_slice()),
+        (&[11_i64, 22][..], &[1_u64, 3][..])
+    );
     assert_eq!(replayed[0].duplicates, [true, true]);
 
-    let request_for = |first, last, limit, newest| pb::ReadRequest { channel: Some(group_channel("g1")), first, last, limit, newest };
+    let request_for =
+        |first, last, limit, newest| pb::ReadRequest { channel: Some(group_channel("g1")), first, last, limit, newest };
     let read = client.read(request_for(0, 0, 100, false)).await;
     let rows = StoredMessage::read_all(&read.records).unwrap();
     assert_eq!((read.last_seq, read.count), (4, 4));
     assert_eq!(rows.iter().map(|row| row.message_seq).collect::<Vec<_>>(), [1, 2, 3, 4]);
     assert_eq!(rows[2].message.payload, b"other");
     assert_eq!(stored_message[0].timestamp, rows[0].timestamp_s);
-    let seqs = |read: pb::ReadReply| StoredMessage::read_all(&read.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>();
+    let seqs = |read: pb::ReadReply| {
+        StoredMessage::read_all(&read.records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>()
+    };
     assert_eq!(seqs(client.read(request_for(0, 0, 2, true)).await), [3, 4]);
     assert_eq!(seqs(client.read(request_for(2, 3, 2, true)).await), [2, 3]);
     assert_eq!(seqs(client.read(request_for(2, 0, 2, false)).await), [2, 3]);
@@ -157,7 +170,9 @@ async fn appends_are_idempotent_and_can_be_read() {
         payload: None,
     };
     let with_payload = |payload: &[u8]| pb::StoredKey { payload: Some(payload.to_vec()), ..key(99, "ann", "n1", "g1") };
-    for (found, query) in [((11, 1), with_payload(b"a")), ((22, 3), with_payload(b"other")), ((0, 0), with_payload(b"third"))] {
+    for (found, query) in
+        [((11, 1), with_payload(b"a")), ((22, 3), with_payload(b"other")), ((0, 0), with_payload(b"third"))]
+    {
         let response = client.lookup(Of::Stored(query)).await;
         assert_eq!((response.message_id, response.number), found, "by payload");
     }
@@ -201,11 +216,17 @@ async fn invalid_channel_does_not_fail_the_others() {
     let node = Node::open(folder.path(), 2).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     let valid = || vec![TestMessage::new(1, "u", "", b"x")];
-    let mixed = append_request(&[("", valid()), ("ok", valid()), ("none", vec![]), ("zero", vec![TestMessage::new(0, "u", "", b"")])]);
+    let mixed = append_request(&[
+        ("", valid()),
+        ("ok", valid()),
+        ("none", vec![]),
+        ("zero", vec![TestMessage::new(0, "u", "", b"")]),
+    ]);
     let responses = client.append(mixed).await.unwrap();
     let codes: Vec<_> = responses.iter().map(|response| response.error.as_ref().map(pb::Error::code)).collect();
     assert_eq!(codes, [Some(Code::Rejected), None, Some(Code::Rejected), Some(Code::Rejected)]);
-    let large = client.append(append_request(&[("big", vec![TestMessage::new(5, "u", "", &vec![7; 2 << 20])])])).await.unwrap();
+    let large =
+        client.append(append_request(&[("big", vec![TestMessage::new(5, "u", "", &vec![7; 2 << 20])])])).await.unwrap();
     assert_eq!(large[0].error.as_ref().map(pb::Error::code), Some(Code::TooLarge));
 
     let mut miscounted = append_request(&[("ok", valid())]);
@@ -241,7 +262,10 @@ async fn old_owner_is_fenced_after_ownership_change() {
     old.append(pb::AppendRequest { owner: Some(owner(1)), ..first }).await.unwrap();
     let mut sent = Vec::new();
     for n in 1..=16 {
-        sent.push(old.send(Op::Append(pb::AppendRequest { owner: Some(owner(1)), ..append_request(&[("g", messages(n))]) })).await);
+        sent.push(
+            old.send(Op::Append(pb::AppendRequest { owner: Some(owner(1)), ..append_request(&[("g", messages(n))]) }))
+                .await,
+        );
     }
     let stored = old.next_reply().await.unwrap();
     let bucket = u32::from(wk_types::Bucket::for_key("g").index());
@@ -262,7 +286,10 @@ async fn old_owner_is_fenced_after_ownership_change() {
             Some(error) => assert_eq!(error.code(), Code::Fenced),
         }
     }
-    let late = old.append(pb::AppendRequest { owner: Some(owner(1)), ..append_request(&[("g", messages(99))]) }).await.unwrap();
+    let late = old
+        .append(pb::AppendRequest { owner: Some(owner(1)), ..append_request(&[("g", messages(99))]) })
+        .await
+        .unwrap();
     assert_eq!(late[0].error.as_ref().map(pb::Error::code), Some(Code::Fenced));
     let repeated = pb::SaveCursorsRequest { owner: Some(owner(1)), ..handoff };
     assert_eq!(new.call(Op::SaveCursors(repeated)).await.unwrap_err().code(), Code::Fenced);
@@ -274,7 +301,8 @@ async fn ownership_change_fences_empty_groups_without_opening_them() {
     let folder = tempfile::tempdir().unwrap();
     let node = Node::open(folder.path(), 4).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
-    let cursor = |bucket| pb::Cursor { consumer: "dispatch".into(), group: bucket % 4, bucket, index: 0, remove: false };
+    let cursor =
+        |bucket| pb::Cursor { consumer: "dispatch".into(), group: bucket % 4, bucket, index: 0, remove: false };
     let handoff = pb::SaveCursorsRequest { cursors: (0..1024).map(cursor).collect(), owner: Some(owner(2)) };
     match client.call(Op::SaveCursors(handoff.clone())).await.unwrap() {
         ReplyResult::SaveCursors(reply) => assert_eq!(reply.applied, [0; 4]),
@@ -320,7 +348,10 @@ async fn journal_wakes_readers_and_is_truncated_behind_cursors() {
 
     let waiting = client.send(Op::Journal(request_for(empty.upto, 30_000, vec![]))).await;
     let stored = client
-        .append(append_request(&[("g", vec![TestMessage::new(1, "u", "a", b"1"), TestMessage::new(2, "u", "b", b"2")])]))
+        .append(append_request(&[(
+            "g",
+            vec![TestMessage::new(1, "u", "a", b"1"), TestMessage::new(2, "u", "b", b"2")],
+        )]))
         .await
         .unwrap();
     let polled = match client.wait_for_response(waiting).await.unwrap() {
@@ -337,7 +368,10 @@ async fn journal_wakes_readers_and_is_truncated_behind_cursors() {
     let bucket = u32::from(wk_types::Bucket::for_key("g").index());
     assert_eq!(client.journal(request_for(0, 0, vec![(bucket + 1) % 1024])).await.entries.len(), 0);
     assert_eq!(client.journal(request_for(0, 0, vec![bucket])).await.entries.len(), 1);
-    let request_after = |index| pb::JournalRequest { after_each: vec![0, index], ..request_for(0, 0, vec![(bucket + 1) % 1024, bucket]) };
+    let request_after = |index| pb::JournalRequest {
+        after_each: vec![0, index],
+        ..request_for(0, 0, vec![(bucket + 1) % 1024, bucket])
+    };
     assert_eq!(client.journal(request_after(stored[0].index - 1)).await.entries.len(), 1);
     let none = client.journal(request_after(stored[0].index)).await;
     assert_eq!((none.entries.len(), none.upto >= stored[0].index), (0, true), "this bucket has it already");
@@ -358,7 +392,8 @@ async fn journal_wakes_readers_and_is_truncated_behind_cursors() {
 }
 
 fn add_subscribers(channel: &str, members: &[&str]) -> pb::Command {
-    let change = pb::ListChange { list: Some(subscribers(channel)), members: members.iter().map(ToString::to_string).collect() };
+    let change =
+        pb::ListChange { list: Some(subscribers(channel)), members: members.iter().map(ToString::to_string).collect() };
     pb::Command { routing_id: channel.into(), change: Some(pb::command::Change::Add(change)) }
 }
 
@@ -380,7 +415,10 @@ async fn metadata_and_ids_survive_a_restart() {
         client.call(propose(vec![add_subscribers("g", &["x"]), add_subscribers("h", &[""])])).await.unwrap_err().code(),
         Code::Rejected
     );
-    client.call(propose(vec![add_subscribers("h", &["x"]), add_subscribers("i", &["x"]), add_subscribers("h", &["y"])])).await.unwrap();
+    client
+        .call(propose(vec![add_subscribers("h", &["x"]), add_subscribers("i", &["x"]), add_subscribers("h", &["y"])]))
+        .await
+        .unwrap();
     let before = client.alloc_ids(1000).await;
     drop(client);
     node.close().await;
@@ -395,7 +433,9 @@ async fn metadata_and_ids_survive_a_restart() {
     assert_eq!((client.lookup(member("b")).await.number, client.lookup(member("x")).await.number), (1, 0));
     let scan = |after: &str| Op::Scan(pb::ScanRequest { list: Some(subscribers("g")), after: after.into(), limit: 2 });
     let uids = |result: ReplyResult| match result {
-        ReplyResult::Scan(reply) => (reply.members.into_iter().map(|member| member.uid).collect::<Vec<_>>(), reply.more),
+        ReplyResult::Scan(reply) => {
+            (reply.members.into_iter().map(|member| member.uid).collect::<Vec<_>>(), reply.more)
+        }
         other => unreachable!("not a scan: {other:?}"),
     };
     assert_eq!(uids(client.call(scan("")).await.unwrap()), (vec!["a".into(), "b".into()], true));
@@ -417,11 +457,18 @@ async fn one_shard_handles_many_concurrent_requests() {
     let (count, started) = (2_000_i64, Instant::now());
     for n in 0..count {
         let channel = format!("c{}", n % 50);
-        client.send(Op::Append(append_request(&[(&channel, vec![TestMessage::new(1 + n, "u", &format!("{n}"), &[7; 256])])]))).await;
+        client
+            .send(Op::Append(append_request(&[(
+                &channel,
+                vec![TestMessage::new(1 + n, "u", &format!("{n}"), &[7; 256])],
+            )])))
+            .await;
     }
     let (mut stored, mut overloaded) = (0, 0);
     for _ in 0..count {
-        let Some(ReplyResult::Append(reply)) = client.next_reply().await.unwrap().result else { unreachable!("not an append") };
+        let Some(ReplyResult::Append(reply)) = client.next_reply().await.unwrap().result else {
+            unreachable!("not an append")
+        };
         match &reply.channels[0].error {
             None => stored += 1,
             Some(error) => {

@@ -14,7 +14,8 @@ use wk_raft::RaftOptions;
 
 use crate::client::{Client, TIMEOUT, TestMessage, append_request};
 use crate::clustering::{
-    first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_three_voters, wait_until,
+    first_node_config, free_port, joining_config, list_nodes, wait_for_equal_replicas, wait_for_three_voters,
+    wait_until,
 };
 use crate::node::Node;
 
@@ -38,11 +39,15 @@ fn random_payload(seed: i64) -> Vec<u8> {
 async fn store_with_retry(client: &mut Client, id: i64, payload: &[u8]) -> Duration {
     let started = Instant::now();
     loop {
-        let stored =
-            client.append(append_request(&[(&format!("g{}", id % 9), vec![TestMessage::new(id, "ann", "", payload)])])).await.unwrap();
+        let stored = client
+            .append(append_request(&[(&format!("g{}", id % 9), vec![TestMessage::new(id, "ann", "", payload)])]))
+            .await
+            .unwrap();
         match &stored[0].error {
             None => return started.elapsed(),
-            Some(error) => assert!(error.code().is_retryable() && started.elapsed() < TIMEOUT, "message {id}: {error:?}"),
+            Some(error) => {
+                assert!(error.code().is_retryable() && started.elapsed() < TIMEOUT, "message {id}: {error:?}")
+            }
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -65,15 +70,20 @@ fn spawn_load(socket: PathBuf, stop: CancellationToken) -> JoinHandle<(i64, Dura
 async fn lost_node_is_replaced_under_load() {
     let folders: [TempDir; 4] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let first_port = free_port();
-    let purge_early = |config: Config| Config { raft: RaftOptions { purge_step_entries: 16, ..config.raft.clone() }, ..config };
-    let first = Node::open_with(folders[0].path(), &purge_early(first_node_config(folders[0].path(), first_port))).await.unwrap();
+    let purge_early =
+        |config: Config| Config { raft: RaftOptions { purge_step_entries: 16, ..config.raft.clone() }, ..config };
+    let first = Node::open_with(folders[0].path(), &purge_early(first_node_config(folders[0].path(), first_port)))
+        .await
+        .unwrap();
     let mut client = Client::connect(&first.socket).await;
     for id in 1..=LARGE_MESSAGE_COUNT {
         store_with_retry(&mut client, id, &random_payload(id)).await;
     }
     wait_until("logs that are too short for a new node", async || {
         let channels = first.engine().dispatch().shards.channel_groups();
-        channels.iter().all(|channel| channel.group().is_some_and(|group| group.status().purged.is_some_and(|purged| purged > 100)))
+        channels.iter().all(|channel| {
+            channel.group().is_some_and(|group| group.status().purged.is_some_and(|purged| purged > 100))
+        })
     })
     .await;
     let (stop, started) = (CancellationToken::new(), Instant::now());

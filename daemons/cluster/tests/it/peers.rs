@@ -132,7 +132,8 @@ fn leader_transfer_crash_and_restart_over_sockets() {
         peers[0].group.initialize(&NODE_IDS).await.unwrap();
         let (leader, elapsed) = propose(&peers, b"one").await;
         eprintln!("first leader after {elapsed:?}");
-        wait_until("replication", || peers.iter().all(|peer| deduped_commands(&peer.node.data, GROUP) == ["one"])).await;
+        wait_until("replication", || peers.iter().all(|peer| deduped_commands(&peer.node.data, GROUP) == ["one"]))
+            .await;
 
         let target = (leader + 1) % 3;
         let started = Instant::now();
@@ -169,7 +170,8 @@ fn leader_transfer_crash_and_restart_over_sockets() {
     });
 }
 
-/// The follower is cut off until the entries that it needs are purged. It then gets a snapshot while new entries are applied.
+/// The follower is cut off until the entries that it needs are purged. It then gets a snapshot while new entries are
+/// applied.
 #[test]
 fn snapshots_install_while_entries_are_applied() {
     block_on(async {
@@ -202,14 +204,17 @@ fn snapshots_install_while_entries_are_applied() {
             let purged = first.group.status().purged;
             first.links.set_peers(vec![peers[2].peer_address(), lagging.peer_address()]);
             wait_until("a copy", || lagging.group.status().purged >= purged).await;
-            wait_until("entries behind the copy", || lagging.group.status().applied > lagging.group.status().purged).await;
+            wait_until("entries behind the copy", || lagging.group.status().applied > lagging.group.status().purged)
+                .await;
         }
         stop.store(true, Ordering::Relaxed);
         let written = writer.await.unwrap();
         let all = applied_commands(&first.node.data, GROUP);
         assert!(all.len() >= written && written > 0, "{} rows of {written}", all.len());
         wait_until("equal copies", || {
-            peers[1..].iter().all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&first.node.data, GROUP))
+            peers[1..]
+                .iter()
+                .all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&first.node.data, GROUP))
         })
         .await;
         for peer in peers {
@@ -231,7 +236,8 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
         peers[0].node.flush().await;
         assert!(first.status().purged.is_some(), "a new node must need a snapshot");
         first.add_learner(NODE_IDS[1]).await.unwrap();
-        let is_receiving = |peer: &TestPeer| peer.node.data.stats().files_bytes < peer.node.data.stored_and_staged_bytes();
+        let is_receiving =
+            |peer: &TestPeer| peer.node.data.stats().files_bytes < peer.node.data.stored_and_staged_bytes();
         wait_until("a part of the copy", || is_receiving(&peers[1])).await;
         let dead = peers.remove(1);
         let listen = dead.links.address();
@@ -252,7 +258,9 @@ fn large_snapshot_restarts_after_crash_without_blocking_writes() {
         eprintln!("a command beside the copy took {longest:?} at most");
         first.add_learner(NODE_IDS[2]).await.unwrap();
         wait_until("equal copies", || {
-            peers[1..].iter().all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&peers[0].node.data, GROUP))
+            peers[1..]
+                .iter()
+                .all(|peer| applied_commands(&peer.node.data, GROUP) == applied_commands(&peers[0].node.data, GROUP))
         })
         .await;
         for peer in peers {
@@ -272,7 +280,12 @@ async fn handshake_refusal_states_the_mismatch() {
     for (remote_settings, cluster, target, expected_text) in [
         (LinkSettings { token: Secret::new("another, as long"), ..two() }, "c", 1, "cluster.token differs"),
         (LinkSettings { insecure: true, ..two() }, "c", 1, "cluster.insecure differs"),
-        (LinkSettings { lease: Duration::from_secs(9), ..two() }, "c", 1, "raft.electionMax is 3000ms on node 1 and 9000ms on node 2"),
+        (
+            LinkSettings { lease: Duration::from_secs(9), ..two() },
+            "c",
+            1,
+            "raft.electionMax is 3000ms on node 1 and 9000ms on node 2",
+        ),
         (settings(NodeId(1), any_port()), "c", 1, "both nodes have the number 1"),
         (settings(NodeId(3), any_port()), "c", 1, "node 3 is no member any more"),
         (two(), "d", 1, "node 2 belongs to another cluster"),
@@ -287,14 +300,20 @@ async fn handshake_refusal_states_the_mismatch() {
     wait_until("a word of the other node", || local.peer_status(NodeId(2)).last_state.is_some()).await;
     assert_eq!(links.peer_status(NodeId(1)).connect_error, "");
     local.set_peers(Vec::new());
-    wait_until("a node that was taken out", || links.peer_status(NodeId(1)).connect_error.contains("node 2 is no member any more")).await;
+    wait_until("a node that was taken out", || {
+        links.peer_status(NodeId(1)).connect_error.contains("node 2 is no member any more")
+    })
+    .await;
     let joining = Links::open(settings(NodeId(4), any_port()), "").unwrap();
     links.set_peers(vec![PeerAddress { node: NodeId(4), address: joining.address().to_string() }]);
-    wait_until("a node that is not there yet", || links.peer_status(NodeId(4)).connect_error.contains("node 4 is only joining")).await;
+    wait_until("a node that is not there yet", || {
+        links.peer_status(NodeId(4)).connect_error.contains("node 4 is only joining")
+    })
+    .await;
 }
 
-/// Addresses on which nothing listens, like the old addresses of machines that have moved. The sockets stay bound, so that no other process
-/// gets these ports.
+/// Addresses on which nothing listens, like the old addresses of machines that have moved. The sockets stay bound, so
+/// that no other process gets these ports.
 struct DeadAddresses(Vec<tokio::net::TcpSocket>);
 
 impl DeadAddresses {
@@ -313,7 +332,8 @@ async fn wait_for_full_mesh(all: &[&Links]) {
         let status = local.peer_status(other.node());
         status.connect_error.is_empty() && status.silence.is_some_and(|silence| silence < Duration::from_secs(1))
     };
-    let is_full_mesh = || all.iter().all(|local| all.iter().all(|other| local.node() == other.node() || is_connected(local, other)));
+    let is_full_mesh =
+        || all.iter().all(|local| all.iter().all(|other| local.node() == other.node() || is_connected(local, other)));
     wait_until("connections between all", is_full_mesh).await;
 }
 
@@ -334,10 +354,14 @@ async fn peers_are_found_after_address_change() {
     three.set_peers(vec![stale(1), stale(2)]);
     wait_for_full_mesh(&[&one, &two, &three]).await;
     let address = two.address().to_string();
-    assert_eq!((one.address_of(NodeId(2)), one.peer_status(NodeId(2)).last_state.unwrap().address), (Some(address.clone()), address));
+    assert_eq!(
+        (one.address_of(NodeId(2)), one.peer_status(NodeId(2)).last_state.unwrap().address),
+        (Some(address.clone()), address)
+    );
 
     // Later node 3 moves too. Now all addresses in the list of members are outdated.
-    let is_persisted = || std::fs::read_to_string(folder.path().join("3")).is_ok_and(|message| message.lines().count() == 2);
+    let is_persisted =
+        || std::fs::read_to_string(folder.path().join("3")).is_ok_and(|message| message.lines().count() == 2);
     wait_until("addresses for the next life", is_persisted).await;
     drop(three);
     let three = open(NodeId(3));
@@ -349,8 +373,11 @@ async fn peers_are_found_after_address_change() {
 async fn configured_list_locates_peers_when_all_addresses_change() {
     let mut dead_addresses = DeadAddresses(Vec::new());
     let ports = NODE_IDS.map(|_| free_port());
-    let init_nodes: Vec<PeerNode> =
-        NODE_IDS.iter().zip(ports).map(|(id, port)| PeerNode { id: id.0, addr: HostPort { host: "localhost".into(), port } }).collect();
+    let init_nodes: Vec<PeerNode> = NODE_IDS
+        .iter()
+        .zip(ports)
+        .map(|(id, port)| PeerNode { id: id.0, addr: HostPort { host: "localhost".into(), port } })
+        .collect();
     let open = |id: NodeId| {
         let listen = SocketAddr::from(([127, 0, 0, 1], ports[usize::from(id.0) - 1]));
         Links::open(LinkSettings { init_nodes: init_nodes.clone(), ..settings(id, listen) }, "c").unwrap()
@@ -367,11 +394,15 @@ async fn configured_list_locates_peers_when_all_addresses_change() {
 async fn wrong_advertised_address_does_not_replace_working_one() {
     let mut dead_addresses = DeadAddresses(Vec::new());
     let one = Links::open(settings(NodeId(1), any_port()), "c").unwrap();
-    let wrong_address = Some(HostPort { host: "127.0.0.1".into(), port: dead_addresses.allocate().parse::<SocketAddr>().unwrap().port() });
+    let wrong_address = Some(HostPort {
+        host: "127.0.0.1".into(),
+        port: dead_addresses.allocate().parse::<SocketAddr>().unwrap().port(),
+    });
     let listen = SocketAddr::from(([127, 0, 0, 1], free_port()));
     one.set_peers(vec![PeerAddress { node: NodeId(2), address: listen.to_string() }]);
     for _ in 0..2 {
-        let two = Links::open(LinkSettings { server_addr: wrong_address.clone(), ..settings(NodeId(2), listen) }, "c").unwrap();
+        let two = Links::open(LinkSettings { server_addr: wrong_address.clone(), ..settings(NodeId(2), listen) }, "c")
+            .unwrap();
         two.set_peers(vec![PeerAddress { node: NodeId(1), address: one.address().to_string() }]);
         wait_for_full_mesh(&[&one, &two]).await;
         assert_eq!(one.address_of(NodeId(2)), Some(listen.to_string()));
@@ -387,7 +418,8 @@ async fn duplicate_node_id_is_refused_while_original_is_up() {
         links
     };
     let incarnation = || local.peer_status(NodeId(2)).last_state.map_or(0, |state| state.life);
-    let is_refused = |links: &Links| links.peer_status(NodeId(1)).connect_error.contains("another machine has the same number");
+    let is_refused =
+        |links: &Links| links.peer_status(NodeId(1)).connect_error.contains("another machine has the same number");
     let node = start(any_port());
     let address = node.address();
     local.set_peers(vec![PeerAddress { node: NodeId(2), address: address.to_string() }]);

@@ -87,7 +87,9 @@ impl Model {
     fn apply_step(&mut self, user: u8, step: Step) {
         let last = self.last_seq();
         match step {
-            Step::Join => self.members.entry(user).or_insert(Member { joined_seq: last, ..Member::default() }).is_denied = false,
+            Step::Join => {
+                self.members.entry(user).or_insert(Member { joined_seq: last, ..Member::default() }).is_denied = false
+            }
             Step::Leave => drop(self.members.remove(&user)),
             Step::Deny | Step::Allow => {
                 self.members.entry(user).and_modify(|member| member.is_denied = matches!(step, Step::Deny));
@@ -101,7 +103,9 @@ impl Model {
                 self.messages.push(true);
                 self.last_sent_seqs.insert(user, last + 1);
             }
-            Step::Delete(seq) => self.messages.iter_mut().skip(seq as usize - 1).take(1).for_each(|exists| *exists = false),
+            Step::Delete(seq) => {
+                self.messages.iter_mut().skip(seq as usize - 1).take(1).for_each(|exists| *exists = false)
+            }
             Step::Trim(first) => self.messages.iter_mut().take(first as usize - 1).for_each(|exists| *exists = false),
             Step::Wait(ms) => self.now_ms += ms,
         }
@@ -111,8 +115,12 @@ impl Model {
     fn read_counts(&self, excluded: u8) -> Vec<(u32, u32, u32)> {
         let count = |users: usize| u32::try_from(users).expect("few users");
         let count_for = |(seq, _): (u32, &bool)| {
-            let eligible = self.members.iter().filter(|(user, member)| **user != excluded && member.joined_seq < seq && !member.is_denied);
-            let positions = eligible.map(|(user, member)| member.read.max(*self.last_sent_seqs.get(user).unwrap_or(&0)));
+            let eligible = self
+                .members
+                .iter()
+                .filter(|(user, member)| **user != excluded && member.joined_seq < seq && !member.is_denied);
+            let positions =
+                eligible.map(|(user, member)| member.read.max(*self.last_sent_seqs.get(user).unwrap_or(&0)));
             let (read, unread): (Vec<u32>, Vec<u32>) = positions.partition(|position| *position >= seq);
             (seq, count(read.len()), count(unread.len()))
         };
@@ -131,8 +139,14 @@ pub(crate) struct Machines {
 impl Machines {
     pub(crate) fn open(db: DataDb) -> Self {
         let placement = |group| GroupPlacement { group: GroupId(group), shard: 0, shard_count: 1 };
-        let messages =
-            ChannelMachine::new(placement(2), db.clone(), 1, watch::channel(0).0, NewestId::default(), ApplyMetrics::unregistered());
+        let messages = ChannelMachine::new(
+            placement(2),
+            db.clone(),
+            1,
+            watch::channel(0).0,
+            NewestId::default(),
+            ApplyMetrics::unregistered(),
+        );
         let metadata = SlotStateMachine::new(placement(3), db.clone(), ApplyMetrics::unregistered());
         let mut machines = Self { db, messages, metadata, index: 0 };
         machines.messages.applied_record().expect("the position is read");
@@ -157,7 +171,9 @@ impl Machines {
             members: vec![uid.clone()],
         };
         let conversation = |how: pb::How, read| {
-            let kinds = if matches!(how, pb::How::Suspend | pb::How::IfPresent) { pb::Kinds::Chat } else { pb::Kinds::Both }.into();
+            let kinds =
+                if matches!(how, pb::How::Suspend | pb::How::IfPresent) { pb::Kinds::Chat } else { pb::Kinds::Both }
+                    .into();
             C::Conversation(pb::ConversationChange {
                 uid: uid.clone(),
                 channel: Some(group_channel("g")),
@@ -169,7 +185,10 @@ impl Machines {
         };
         let member = model.members.get(&user);
         let changes = match step {
-            Step::Join => vec![C::Add(list()), conversation(if member.is_some() { pb::How::Stay } else { pb::How::Enter }, Some(last))],
+            Step::Join => vec![
+                C::Add(list()),
+                conversation(if member.is_some() { pb::How::Stay } else { pb::How::Enter }, Some(last)),
+            ],
             Step::Read(_) if member.is_some_and(|member| member.is_denied) => return,
             Step::Leave => vec![C::Remove(list()), conversation(pb::How::Leave, None)],
             Step::Deny => vec![conversation(pb::How::Suspend, None)],
@@ -177,16 +196,30 @@ impl Machines {
             Step::Read(seq) => vec![conversation(pb::How::IfPresent, Some(seq.min(last)))],
             Step::Write => {
                 let mut command = begin_append(SENDERS_VERSION, model.now_ms, 0);
-                command.put_slice(&encode_batches(&[("g", vec![TestMessage::new(i64::from(last) + 1, &uid, "", b"x")])]));
+                command
+                    .put_slice(&encode_batches(&[("g", vec![TestMessage::new(i64::from(last) + 1, &uid, "", b"x")])]));
                 return self.apply(true, command.freeze());
             }
             Step::Delete(seq) if seq <= last => {
-                return self
-                    .apply(true, encode_delete(&Delete { channel_type: 2, channel_id: "g", messages: vec![(seq.into(), seq.into())] }));
+                return self.apply(
+                    true,
+                    encode_delete(&Delete {
+                        channel_type: 2,
+                        channel_id: "g",
+                        messages: vec![(seq.into(), seq.into())],
+                    }),
+                );
             }
             Step::Trim(first_seq) => {
-                return self
-                    .apply(true, encode_trims(&[Trim { channel_type: 2, channel_id: "g", first_seq: first_seq.into(), first_time_s: 0 }]));
+                return self.apply(
+                    true,
+                    encode_trims(&[Trim {
+                        channel_type: 2,
+                        channel_id: "g",
+                        first_seq: first_seq.into(),
+                        first_time_s: 0,
+                    }]),
+                );
             }
             Step::Delete(_) | Step::Wait(_) => return,
         };
@@ -200,7 +233,11 @@ impl Machines {
 }
 
 fn request(seqs: impl IntoIterator<Item = u32>, excluded: &str) -> pb::ReadersRequest {
-    pb::ReadersRequest { channel: Some(group_channel("g")), message_seqs: seqs.into_iter().collect(), without: excluded.into() }
+    pb::ReadersRequest {
+        channel: Some(group_channel("g")),
+        message_seqs: seqs.into_iter().collect(),
+        without: excluded.into(),
+    }
 }
 
 fn counts(reply: pb::ReadersReply) -> Vec<(u32, u32, u32)> {
@@ -220,8 +257,10 @@ proptest! {
             model.apply_step(user, step);
             let excluded = if step_index % 2 == 0 { 0 } else { USERS };
             let seqs = 1..=model.last_seq().min(100) + 1;
-            let reply = ReadPositionCache::default().count_readers(&machines.db, &request(seqs, &format!("u{excluded}")), Instant::now()).unwrap();
-            prop_assert_eq!(counts(reply), model.read_counts(excluded), "after step {}: {:?} of u{}", step_index, step, user);
+            let reply = ReadPositionCache::default()
+                .count_readers(&machines.db, &request(seqs, &format!("u{excluded}")), Instant::now()).unwrap();
+            prop_assert_eq!(counts(reply), model.read_counts(excluded), "after step {}: {:?} of u{}", step_index, step,
+                user);
         }
     }
 }
@@ -236,12 +275,16 @@ fn large_group_positions_stay_cached_until_expiry() {
     model.apply_step(0, Step::Join);
     model.apply_step(0, Step::Write);
     let (read_position_cache, now, members) = (ReadPositionCache::default(), Instant::now(), u32::from(members));
-    let counts_after =
-        |db: &DataDb, later: Duration| counts(read_position_cache.count_readers(db, &request([1], "u0"), now + later).unwrap());
+    let counts_after = |db: &DataDb, later: Duration| {
+        counts(read_position_cache.count_readers(db, &request([1], "u0"), now + later).unwrap())
+    };
     assert_eq!(counts_after(&machines.db, Duration::ZERO), [(1, 0, members)]);
     for chat in 0..=POSITIONS_CHANNELS_MAX {
         let (id, mut command) = (format!("small{chat}"), begin_append(SENDERS_VERSION, 0, 0));
-        command.put_slice(&encode_batches(&[(&id, vec![TestMessage::new(1_000 + i64::try_from(chat).unwrap(), "u0", "", b"x")])]));
+        command.put_slice(&encode_batches(&[(
+            &id,
+            vec![TestMessage::new(1_000 + i64::try_from(chat).unwrap(), "u0", "", b"x")],
+        )]));
         machines.apply(true, command.freeze());
         let small_request = pb::ReadersRequest { channel: Some(group_channel(&id)), ..request([1], "u0") };
         assert_eq!(counts(read_position_cache.count_readers(&machines.db, &small_request, now).unwrap()), [(1, 0, 0)]);
@@ -259,12 +302,19 @@ async fn counts_readers_of_person_and_group_channels() {
     let pair = pb::ChannelRef { id: "bob@ann".into(), r#type: 1 };
     let conversation = |uid: &str, channel: &pb::ChannelRef, read| {
         let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Change.into());
-        let change = pb::ConversationChange { uid: uid.into(), channel: Some(channel.clone()), kinds, how, read, ..Default::default() };
+        let change = pb::ConversationChange {
+            uid: uid.into(),
+            channel: Some(channel.clone()),
+            kinds,
+            how,
+            read,
+            ..Default::default()
+        };
         pb::Command { routing_id: uid.into(), change: Some(C::Conversation(change)) }
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(group_channel("g")) };
-    // The group has more members than one batch reads. Every tenth member has a conversation, and half of these have read the first
-    // message.
+    // The group has more members than one batch reads. Every tenth member has a conversation, and half of these have
+    // read the first message.
     let members: Vec<String> = (0..10_500).map(|n| format!("u{n}")).collect();
     let add = |members: &[String]| {
         let change = C::Add(pb::ListChange { list: Some(list.clone()), members: members.to_vec() });
@@ -279,7 +329,12 @@ async fn counts_readers_of_person_and_group_channels() {
     }
     client.append(append_request(&[("g", vec![TestMessage::new(1, "u10", "", b"x")])])).await.unwrap();
     let mut batches = BytesMut::new();
-    ChannelBatch::encode(&mut batches, &pair.id, ChannelType::PERSON, [&TestMessage::new(2, "ann", "", b"x").encode()[..]].into_iter());
+    ChannelBatch::encode(
+        &mut batches,
+        &pair.id,
+        ChannelType::PERSON,
+        [&TestMessage::new(2, "ann", "", b"x").encode()[..]].into_iter(),
+    );
     client.append(pb::AppendRequest { channels: 1, batches: batches.freeze(), owner: None }).await.unwrap();
     let mut query = async |request| match client.call(Op::Readers(request)).await {
         Ok(ReplyResult::Readers(reply)) => Ok(counts(reply)),
@@ -288,7 +343,10 @@ async fn counts_readers_of_person_and_group_channels() {
     };
     assert_eq!(query(request([1, 2], "u10")).await, Ok(vec![(1, 525, 524)]), "message 2 is not stored");
     assert_eq!(query(pb::ReadersRequest { channel: Some(pair), ..request([1], "ann") }).await, Ok(vec![(1, 1, 0)]));
-    assert_eq!(query(pb::ReadersRequest { channel: Some(group_channel("empty")), ..request([1], "ann") }).await, Ok(vec![]));
+    assert_eq!(
+        query(pb::ReadersRequest { channel: Some(group_channel("empty")), ..request([1], "ann") }).await,
+        Ok(vec![])
+    );
     let over_limit = u32::try_from(READ_COUNT_MESSAGES_MAX).unwrap() + 1;
     assert_eq!(query(request(0..over_limit, "")).await, Err(pb::Code::TooLarge));
     assert_eq!(query(pb::ReadersRequest { channel: None, ..request([1], "") }).await, Err(pb::Code::Rejected));

@@ -35,7 +35,9 @@ async fn write(client: &mut Client, channel: &str, numbers: impl IntoIterator<It
 }
 
 pub(crate) async fn read_seqs(client: &mut Client, channel: &str) -> Vec<u64> {
-    let read = client.read(pb::ReadRequest { channel: Some(group_channel(channel)), limit: 10_000, ..Default::default() }).await;
+    let read = client
+        .read(pb::ReadRequest { channel: Some(group_channel(channel)), limit: 10_000, ..Default::default() })
+        .await;
     StoredMessage::read_all(&read.records).unwrap().iter().map(|row| row.message_seq).collect()
 }
 
@@ -85,11 +87,24 @@ async fn deleted_message_is_hidden_and_still_deduplicated() {
     // `gone` counts only deletions above the floor, and above the user's newest own message.
     assert_eq!(head(&mut client, "g", "", 0).await.gone, 4);
     assert_eq!(head(&mut client, "g", "", 4).await.gone, 2);
-    assert_eq!(head(&mut client, "g", "u0", 0).await, pb::Head { own: 9, gone: 1, ..head(&mut client, "g", "", 0).await });
-    let query = pb::HeadOf { channel: Some(group_channel("g")), uid: String::new(), floor: 7, counted: Some(3), ..Default::default() };
+    assert_eq!(
+        head(&mut client, "g", "u0", 0).await,
+        pb::Head { own: 9, gone: 1, ..head(&mut client, "g", "", 0).await }
+    );
+    let query = pb::HeadOf {
+        channel: Some(group_channel("g")),
+        uid: String::new(),
+        floor: 7,
+        counted: Some(3),
+        ..Default::default()
+    };
     let recent = Op::Recent(pb::RecentRequest { channels: vec![query], limit: 2 });
     let Ok(ReplyResult::Recent(reply)) = client.call(recent).await else { unreachable!("no answer") };
-    let found = StoredMessage::read_all(&reply.channels[0].records).unwrap().iter().map(|row| row.message_seq).collect::<Vec<_>>();
+    let found = StoredMessage::read_all(&reply.channels[0].records)
+        .unwrap()
+        .iter()
+        .map(|row| row.message_seq)
+        .collect::<Vec<_>>();
     assert_eq!((found, reply.channels[0].head.unwrap().gone), (vec![9, 11], 3));
     node.close().await;
 }
@@ -104,7 +119,11 @@ async fn cleared_channel_continues_its_sequence() {
     write(&mut client, "g", 1..=100).await;
     assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(80)))).await, Ok(79));
     assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(80)))).await, Ok(0));
-    assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Second(1000)))).await, Ok(0), "nothing is so old");
+    assert_eq!(
+        remove_messages(&mut client, clear_op("g", Some(Before::Second(1000)))).await,
+        Ok(0),
+        "nothing is so old"
+    );
     assert_eq!(read_seqs(&mut client, "g").await, (80..=100).collect::<Vec<_>>());
     assert_eq!(head(&mut client, "g", "", 0).await.first, 80);
     // If a trimmed message is repeated, it is stored as a new one.
@@ -137,7 +156,12 @@ async fn removal_count_excludes_already_deleted_messages() {
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "g", 1..=10).await;
     // Message 1 is named by sequence and by id, and message 2 twice by sequence.
-    let two = pb::FindRequest { channel: Some(group_channel("g")), seqs: vec![1, 2, 2], message_ids: vec![1], ..Default::default() };
+    let two = pb::FindRequest {
+        channel: Some(group_channel("g")),
+        seqs: vec![1, 2, 2],
+        message_ids: vec![1],
+        ..Default::default()
+    };
     assert_eq!(remove_messages(&mut client, Op::Delete(two)).await, Ok(2));
     assert_eq!(remove_messages(&mut client, clear_op("g", Some(Before::Seq(5)))).await, Ok(2), "3 and 4");
     let one = pb::FindRequest { channel: Some(group_channel("g")), seqs: vec![7], ..Default::default() };
@@ -158,13 +182,15 @@ async fn clearing_commands_keeps_stream_events_of_the_chat() {
     let save = pb::EventsChange { of: Some(query.clone()), events: Some(events), pieces: Vec::new() };
     let save = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Events(save)) };
     // The time in id 1 makes the stream message look very old.
-    let stream = pb::StreamRow { channel: Some(group_channel("g")), from_uid: "u1".into(), message_id: 1, deleted: false };
+    let stream =
+        pb::StreamRow { channel: Some(group_channel("g")), from_uid: "u1".into(), message_id: 1, deleted: false };
     for command in [stream.put_command("no1"), save] {
         client.call(Op::Propose(pb::ProposeRequest { commands: vec![command] })).await.unwrap();
     }
     let mut revision = async || {
-        let Ok(ReplyResult::Events(reply)) =
-            client.call(Op::Events(pb::EventsRequest { of: vec![query.clone()], public: false, values_max: None })).await
+        let Ok(ReplyResult::Events(reply)) = client
+            .call(Op::Events(pb::EventsRequest { of: vec![query.clone()], public: false, values_max: None }))
+            .await
         else {
             unreachable!()
         };
@@ -183,7 +209,8 @@ async fn clearing_commands_keeps_stream_events_of_the_chat() {
 pub(crate) async fn consume_journal(client: &mut Client, held_group: u16) {
     let cursors = client.load_cursors().await;
     let at_end = |cursor: pb::Cursor| pb::Cursor { index: u64::MAX, ..cursor };
-    let cursors = cursors.cursors.into_iter().filter(|cursor| cursor.group != u32::from(held_group)).map(at_end).collect();
+    let cursors =
+        cursors.cursors.into_iter().filter(|cursor| cursor.group != u32::from(held_group)).map(at_end).collect();
     client.call(Op::SaveCursors(pb::SaveCursorsRequest { cursors, owner: None })).await.unwrap();
 }
 
@@ -191,8 +218,11 @@ pub(crate) async fn consume_journal(client: &mut Client, held_group: u16) {
 async fn limits_trim_only_messages_read_by_all_consumers() {
     let folder = tempfile::tempdir().unwrap();
     let limits = Limits { count: Some(10), ..Limits::default() };
-    let retention =
-        RetentionSettings { by_type: [(2, limits)].into(), min_age: Duration::from_millis(600), ..RetentionSettings::default() };
+    let retention = RetentionSettings {
+        by_type: [(2, limits)].into(),
+        min_age: Duration::from_millis(600),
+        ..RetentionSettings::default()
+    };
     let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 4) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     write(&mut client, "many", 1..=50).await;
@@ -200,13 +230,16 @@ async fn limits_trim_only_messages_read_by_all_consumers() {
     write(&mut client, "own", 1..=50).await;
     let key = pb::RowKey { table: pb::Table::Retention.into(), id: "own".into(), sub: 2 };
     let channel_limits = pb::RetentionRow { max_count: Some(3), ..Default::default() };
-    let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&channel_limits) });
+    let change =
+        pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&channel_limits) });
     let commands = vec![pb::Command { routing_id: "own".into(), change: Some(change) }];
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
     // The channel `held_channel` is in another raft group, whose journal is never read. So its messages must be kept.
     let shard = |id: &str| wk_types::Bucket::for_key(id).index() % 4;
-    let held_channel =
-        (0..).map(|n| format!("held{n}")).find(|id| !["many", "own", "few"].iter().any(|known| shard(known) == shard(id))).unwrap();
+    let held_channel = (0..)
+        .map(|n| format!("held{n}"))
+        .find(|id| !["many", "own", "few"].iter().any(|known| shard(known) == shard(id)))
+        .unwrap();
     write(&mut client, &held_channel, 1..=50).await;
     // Wait for two trims. By the second one, the retention check has certainly visited the group of `held_channel` too.
     for last in [50, 60] {
@@ -232,7 +265,8 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
     let mut client = Client::connect(&node.socket).await;
     let key = pb::RowKey { table: pb::Table::Retention.into(), id: "kept".into(), sub: 2 };
     let unlimited = pb::RetentionRow { max_age_s: Some(0), max_count: Some(0), max_bytes: Some(0) };
-    let change = pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&unlimited) });
+    let change =
+        pb::command::Change::Put(pb::PutRow { key: Some(key), value: prost::Message::encode_to_vec(&unlimited) });
     let commands = vec![pb::Command { routing_id: "kept".into(), change: Some(change) }];
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
     let bucket = |id: &str| wk_types::Bucket::for_key(id).index();
@@ -244,12 +278,17 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
     // Restart, so that all messages are in files, where their size is measured.
     node.close().await;
     let by_type = [(2, Limits { age_s: Some(86_400), ..Limits::default() })].into();
-    let retention = RetentionSettings { total_bytes_max: 1, by_type, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
+    let retention = RetentionSettings {
+        total_bytes_max: 1,
+        by_type,
+        min_age: Duration::from_millis(600),
+        ..RetentionSettings::default()
+    };
     let node = Node::open_with(folder.path(), &Config { retention, ..node_config(folder.path(), 1) }).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     consume_journal(&mut client, u16::MAX).await;
-    // The retention check visits the buckets in order. When both of these channels are empty, it has also checked "kept", which is between
-    // them.
+    // The retention check visits the buckets in order. When both of these channels are empty, it has also checked
+    // "kept", which is between them.
     let removal = async {
         while !read_seqs(&mut client, &before).await.is_empty() || !read_seqs(&mut client, &after).await.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -263,9 +302,14 @@ async fn unlimited_channel_is_exempt_from_total_size_limit() {
 #[tokio::test]
 async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
     let folder = tempfile::tempdir().unwrap();
-    let fast_retention =
-        RetentionSettings { min_age: Duration::from_millis(600), temp_channel_ttl: Duration::from_secs(2), ..RetentionSettings::default() };
-    let node = Node::open_with(folder.path(), &Config { retention: fast_retention, ..node_config(folder.path(), 1) }).await.unwrap();
+    let fast_retention = RetentionSettings {
+        min_age: Duration::from_millis(600),
+        temp_channel_ttl: Duration::from_secs(2),
+        ..RetentionSettings::default()
+    };
+    let node = Node::open_with(folder.path(), &Config { retention: fast_retention, ..node_config(folder.path(), 1) })
+        .await
+        .unwrap();
     let mut client = Client::connect(&node.socket).await;
     let channel = |id: &str| Some(pb::ChannelRef { id: id.into(), r#type: 8 });
     let list = || Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel("t") });
@@ -275,7 +319,8 @@ async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
     let send = async |client: &mut Client, n: i64| {
         let mut batches = bytes::BytesMut::new();
         ChannelBatch::encode(&mut batches, "t____cmd", ChannelType::TEMP, [&test_message(n).encode()[..]].into_iter());
-        client.append(pb::AppendRequest { channels: 1, batches: batches.freeze(), owner: None }).await.unwrap()[0].message_seqs[0]
+        client.append(pb::AppendRequest { channels: 1, batches: batches.freeze(), owner: None }).await.unwrap()[0]
+            .message_seqs[0]
     };
     for n in 1..=5 {
         assert_eq!(send(&mut client, n).await, n.cast_unsigned());
@@ -295,8 +340,8 @@ async fn expired_temp_channel_is_removed_and_seqs_are_not_reused() {
     assert_eq!((update.how(), update.uids), (pb::How::Leave, vec!["ann".to_owned(), "ben".to_owned()]));
     drop(client);
     node.close().await;
-    // Repeated messages are now stored as new ones, with sequences that no user has acknowledged. Restart with the default retention, so
-    // that they cannot expire during the test.
+    // Repeated messages are now stored as new ones, with sequences that no user has acknowledged. Restart with the
+    // default retention, so that they cannot expire during the test.
     let node = Node::open_with(folder.path(), &node_config(folder.path(), 1)).await.unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!((send(&mut client, 4).await, send(&mut client, 5).await, send(&mut client, 4).await), (6, 7, 6));

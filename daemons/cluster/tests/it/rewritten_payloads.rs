@@ -39,7 +39,10 @@ async fn rewritten_message_is_deduplicated_by_original_payload() {
     let rewritten = |id, payload| encode_with_original_hash(&message(id, payload), Some(hash_payload(b"damn")));
     let (first, duplicate) = (rewritten(1, b"****"), rewritten(1, b"****"));
     let stored_message = client.append(append_request(&[&first, &duplicate])).await.unwrap();
-    assert_eq!((&*stored_message[0].message_seqs, &*stored_message[0].duplicates), (&[1_u64, 1][..], &[false, true][..]));
+    assert_eq!(
+        (&*stored_message[0].message_seqs, &*stored_message[0].duplicates),
+        (&[1_u64, 1][..], &[false, true][..])
+    );
     // The client repeats the message. The hook changes it differently, or not at all.
     let (other, plain) = (rewritten(2, b"####"), encode_message(&message(3, b"damn")));
     let stored_message = client.append(append_request(&[&other, &plain])).await.unwrap();
@@ -52,12 +55,19 @@ async fn rewritten_message_is_deduplicated_by_original_payload() {
         let from_uid = "ann".into();
         let client_msg_no = "n1".into();
         let payload = Some(payload.to_vec());
-        Of::Stored(pb::StoredKey { channel: Some(group_channel("g1")), message_id: 9, from_uid, client_msg_no, payload })
+        Of::Stored(pb::StoredKey {
+            channel: Some(group_channel("g1")),
+            message_id: 9,
+            from_uid,
+            client_msg_no,
+            payload,
+        })
     };
     for (payload, id) in [(&b"damn"[..], 1), (b"****", 4), (b"####", 0)] {
         assert_eq!(client.lookup(stored_message(payload)).await.message_id, id);
     }
-    let read = client.read(pb::ReadRequest { channel: Some(group_channel("g1")), limit: 9, ..Default::default() }).await;
+    let read =
+        client.read(pb::ReadRequest { channel: Some(group_channel("g1")), limit: 9, ..Default::default() }).await;
     let rows = StoredMessage::read_all(&read.records).unwrap();
     assert_eq!(rows.iter().map(|row| row.message.payload).collect::<Vec<_>>(), [b"****", b"****"]);
     node.close().await;

@@ -21,7 +21,8 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts the binary on the data in `folder` with `extra` lines of configuration, and returns when it takes requests.
+    /// Starts the binary on the data in `folder` with `extra` lines of configuration, and returns when it takes
+    /// requests.
     pub(crate) fn start(folder: &Path, extra: &str) -> Self {
         let mut this = Self::spawn(folder, extra);
         let deadline = Instant::now() + crate::client::TIMEOUT;
@@ -128,7 +129,10 @@ async fn starts_and_serves_with_1024_slot_groups() {
         let startup_time = started.elapsed();
         for n in 0..64 {
             let channel = format!("channel{n}");
-            let stored = client.append(append_request(&[(&channel, vec![TestMessage::new(n + 1, "u", "no", b"x")])])).await.unwrap();
+            let stored = client
+                .append(append_request(&[(&channel, vec![TestMessage::new(n + 1, "u", "no", b"x")])]))
+                .await
+                .unwrap();
             assert_eq!(stored[0].message_seqs, [1]);
         }
         let mut admin = AdminClient::new(wk_rpc::dial(&daemon.socket).await.unwrap());

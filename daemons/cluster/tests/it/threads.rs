@@ -25,7 +25,8 @@ pub(crate) fn thread_count() -> usize {
     std::env::var(THREADS_ENV).map_or(1, |count| count.parse().expect("a number"))
 }
 
-/// Tests that involve several threads of a node: appends, reads, long polls, ownership changes, restarts, imports, removals, backup and restore.
+/// Tests that involve several threads of a node: appends, reads, long polls, ownership changes, restarts, imports,
+/// removals, backup and restore.
 const CROSS_THREAD_TESTS: [&str; 7] = [
     "node::",
     "clock::ids_stay_above_stored_messages_after_log_loss",
@@ -38,7 +39,8 @@ const CROSS_THREAD_TESTS: [&str; 7] = [
 
 #[test]
 fn cross_thread_tests_pass_on_three_threads() {
-    let output = Command::new(std::env::current_exe().unwrap()).args(CROSS_THREAD_TESTS).env(THREADS_ENV, "3").output().unwrap();
+    let output =
+        Command::new(std::env::current_exe().unwrap()).args(CROSS_THREAD_TESTS).env(THREADS_ENV, "3").output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
     // Each name must match at least one test.
@@ -47,8 +49,8 @@ fn cross_thread_tests_pass_on_three_threads() {
 
 const CHANNELS: u8 = 24;
 
-/// One request: for each channel, the client number and payload of each message. There are few possible values, so many messages are
-/// duplicates.
+/// One request: for each channel, the client number and payload of each message. There are few possible values, so many
+/// messages are duplicates.
 type Request = Vec<(u8, Vec<(u8, u8)>)>;
 
 fn request_sequence() -> impl Strategy<Value = Vec<Request>> {
@@ -68,8 +70,9 @@ async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (R
     let mut client = Client::connect(&node.socket).await;
     let mut ids = 1..;
     for request in requests {
-        let mut new_message =
-            |(msg_no, payload): &(u8, u8)| TestMessage::new(ids.next().expect("an id"), "u", &msg_no.to_string(), &[*payload]);
+        let mut new_message = |(msg_no, payload): &(u8, u8)| {
+            TestMessage::new(ids.next().expect("an id"), "u", &msg_no.to_string(), &[*payload])
+        };
         let names: Vec<String> = request.iter().map(|(channel, _)| format!("g{channel}")).collect();
         let batches = request.iter().map(|(_, messages)| messages.iter().map(&mut new_message).collect());
         let channels: Vec<(&str, Vec<TestMessage>)> = names.iter().map(String::as_str).zip(batches).collect();
@@ -85,14 +88,21 @@ async fn run_requests(folder: &Path, threads: usize, requests: &[Request]) -> (R
             results.map(|((id, seq), is_duplicate)| (id, seq, is_duplicate)).collect()
         };
         // Requests are numbered from 1.
-        responses[usize::try_from(reply.id).expect("a number of ours") - 1] = appended.channels.into_iter().map(messages).collect();
+        responses[usize::try_from(reply.id).expect("a number of ours") - 1] =
+            appended.channels.into_iter().map(messages).collect();
     }
     let mut log = Vec::new();
     for channel in 0..CHANNELS {
-        let all = pb::ReadRequest { channel: Some(group_channel(&format!("g{channel}"))), limit: 10_000, ..Default::default() };
+        let all = pb::ReadRequest {
+            channel: Some(group_channel(&format!("g{channel}"))),
+            limit: 10_000,
+            ..Default::default()
+        };
         let records = client.read(all).await.records;
         let rows = StoredMessage::read_all(&records).expect("frames");
-        log.push(rows.iter().map(|row| (row.message.message_id, row.message_seq, row.message.payload.to_vec())).collect());
+        log.push(
+            rows.iter().map(|row| (row.message.message_id, row.message_seq, row.message.payload.to_vec())).collect(),
+        );
     }
     node.close().await;
     (responses, log)
@@ -105,8 +115,15 @@ async fn responses_are_equal_on_one_and_three_threads() {
         let requests = request_sequence().new_tree(&mut runner).expect("a history").current();
         let (one, three) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let expected = run_requests(one.path(), 1, &requests).await;
-        assert!(expected.0.iter().flatten().flatten().any(|(.., is_duplicate)| *is_duplicate), "some messages come again");
+        assert!(
+            expected.0.iter().flatten().flatten().any(|(.., is_duplicate)| *is_duplicate),
+            "some messages come again"
+        );
         assert_eq!(run_requests(three.path(), 3, &requests).await, expected);
-        assert_eq!(run_requests(three.path(), 1, &[]).await.1, expected.1, "what three threads have written, one reads");
+        assert_eq!(
+            run_requests(three.path(), 1, &[]).await.1,
+            expected.1,
+            "what three threads have written, one reads"
+        );
     }
 }

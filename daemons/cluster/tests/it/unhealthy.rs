@@ -11,7 +11,9 @@ use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_types::NodeId;
 
 use crate::client::Client;
-use crate::clustering::{first_node_config, free_port, joining_config, list_nodes, wait_for_three_voters, wait_until, write_messages};
+use crate::clustering::{
+    first_node_config, free_port, joining_config, list_nodes, wait_for_three_voters, wait_until, write_messages,
+};
 use crate::node::Node;
 use crate::retention::{consume_journal, read_seqs};
 use crate::upgrade;
@@ -26,7 +28,8 @@ fn folders<const N: usize>() -> [TempDir; N] {
 async fn shift_clock(node: &Node, offset_ms: i64, all: &[&Node]) {
     let links = node.engine().reconciler().unwrap().links();
     links.shift_clock(offset_ms);
-    let has_noticed = |other: &&Node| other.engine().reconciler().unwrap().clock_offsets().has_large_skew() == (offset_ms != 0);
+    let has_noticed =
+        |other: &&Node| other.engine().reconciler().unwrap().clock_offsets().has_large_skew() == (offset_ms != 0);
     wait_until("a new clock on all nodes", async || all.iter().all(has_noticed)).await;
 }
 
@@ -34,7 +37,8 @@ async fn shift_clock(node: &Node, offset_ms: i64, all: &[&Node]) {
 async fn node_with_skewed_clock_is_last_failover_choice() {
     let (folders, first_port) = (folders::<3>(), free_port());
     let first = Node::open_with(folders[0].path(), &first_node_config(folders[0].path(), first_port)).await.unwrap();
-    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+    let second =
+        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     let third = Node::open_with(folders[2].path(), &joining_config(folders[2].path(), 1003, first_port)).await.unwrap();
     wait_for_three_voters(&first).await;
     let (all, serving_node) = ([&first, &second, &third], async || list_nodes(&third).await.home);
@@ -47,8 +51,12 @@ async fn node_with_skewed_clock_is_last_failover_choice() {
     // After a drain the first node would be next, because it has the lowest id.
     let drained = serving_node().await;
     let mut service = NodesClient::new(wk_rpc::dial(&third.socket).await.unwrap());
-    wait_until("a drain", async || service.drain(pb::DrainRequest { node: drained, drained: true }).await.is_ok()).await;
-    wait_until("a handover to the other node with the right clock", async || ![1001, drained].contains(&serving_node().await)).await;
+    wait_until("a drain", async || service.drain(pb::DrainRequest { node: drained, drained: true }).await.is_ok())
+        .await;
+    wait_until("a handover to the other node with the right clock", async || {
+        ![1001, drained].contains(&serving_node().await)
+    })
+    .await;
     for node in [third, second, first] {
         node.close().await;
     }
@@ -60,15 +68,19 @@ async fn retention_pauses_while_clocks_differ() {
     let by_type = [(2, Limits { count: Some(1), ..Limits::default() })].into();
     let retention = RetentionSettings { by_type, min_age: Duration::from_millis(600), ..RetentionSettings::default() };
     let first =
-        Node::open_with(folders[0].path(), &Config { retention, ..first_node_config(folders[0].path(), first_port) }).await.unwrap();
-    let second = Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
+        Node::open_with(folders[0].path(), &Config { retention, ..first_node_config(folders[0].path(), first_port) })
+            .await
+            .unwrap();
+    let second =
+        Node::open_with(folders[1].path(), &joining_config(folders[1].path(), 1002, first_port)).await.unwrap();
     shift_clock(&first, DAY_MS, &[&first]).await;
     let paused = &first.engine().dispatch().metrics.retention.clock_suspect;
     wait_until("a pause of retention", async || paused.get() == 1).await;
     write_messages(&first, 1).await;
     let mut client = Client::connect(&first.socket).await;
     consume_journal(&mut client, u16::MAX).await;
-    // Each check sets the gauge again. There are ten in a second, and messages are protected only in the second in which they were stored.
+    // Each check sets the gauge again. There are ten in a second, and messages are protected only in the second in
+    // which they were stored.
     for _ in 0..30 {
         paused.set(0);
         wait_until("a check", async || paused.get() == 1).await;
@@ -97,13 +109,19 @@ async fn clone_that_replaced_a_member_is_reported() {
     let clone_address = format!("127.0.0.1:{}", clone_config.peers.listen.port());
     let links = first.engine().reconciler().unwrap().links();
     wait_until("a connection to the clone", async || {
-        links.peer_status(NodeId(1002)).connect_error.is_empty() && links.address_of(NodeId(1002)).as_ref() == Some(&clone_address)
+        links.peer_status(NodeId(1002)).connect_error.is_empty()
+            && links.address_of(NodeId(1002)).as_ref() == Some(&clone_address)
     })
     .await;
 
     let original = Node::open_with(folders[1].path(), &config).await.unwrap();
-    let is_reported =
-        async || list_nodes(&first).await.troubles.iter().any(|problem| problem.node == 1002 && problem.text.contains("two machines"));
+    let is_reported = async || {
+        list_nodes(&first)
+            .await
+            .troubles
+            .iter()
+            .any(|problem| problem.node == 1002 && problem.text.contains("two machines"))
+    };
     wait_until("a report", &is_reported).await;
     assert!(!list_nodes(&first).await.outlook.contains("All is well"));
     clone.close().await;

@@ -1,5 +1,5 @@
-//! Tests data folders of earlier releases. They must open with all their data, and get new features only after the waiting time. The first
-//! release left its folder when it was killed.
+//! Tests data folders of earlier releases. They must open with all their data, and get new features only after the
+//! waiting time. The first release left its folder when it was killed.
 
 use std::path::Path;
 use std::time::Duration;
@@ -40,14 +40,23 @@ pub(crate) fn copy_folder(from: &Path, to: &Path) {
 
 pub(crate) async fn check_messages(client: &mut Client) {
     for channel in ["g0", "g1", "g2", "g0____cmd", "g1____cmd", "g2____cmd"] {
-        let request = pb::ReadRequest { channel: Some(group_channel(channel)), first: 0, last: 0, limit: 100, newest: false };
+        let request =
+            pb::ReadRequest { channel: Some(group_channel(channel)), first: 0, last: 0, limit: 100, newest: false };
         let read = client.read(request).await;
         let rows = StoredMessage::read_all(&read.records).expect("records");
-        let messages: Vec<TestMessage> =
-            (1..=MESSAGES).map(message).filter(|(message_channel, _)| message_channel == channel).map(|(_, text)| text).collect();
-        let stored_message = rows
-            .iter()
-            .map(|row| TestMessage::new(row.message.message_id, row.message.from_uid, row.message.client_msg_no, row.message.payload));
+        let messages: Vec<TestMessage> = (1..=MESSAGES)
+            .map(message)
+            .filter(|(message_channel, _)| message_channel == channel)
+            .map(|(_, text)| text)
+            .collect();
+        let stored_message = rows.iter().map(|row| {
+            TestMessage::new(
+                row.message.message_id,
+                row.message.from_uid,
+                row.message.client_msg_no,
+                row.message.payload,
+            )
+        });
         assert_eq!(stored_message.collect::<Vec<_>>(), messages, "{channel}");
         let repeated = client.append(append_request(&[(channel, messages)])).await.expect("known messages");
         assert!(repeated[0].duplicates.iter().all(|is_duplicate| *is_duplicate), "{channel} has a message twice");
@@ -92,8 +101,12 @@ async fn first_release_data_opens_and_allows_rollback_for_a_while() {
         })
     };
     assert_eq!(client.call(join()).await.unwrap_err().code(), Code::Rejected);
-    let edit =
-        pb::EditRequest { channel: Some(group_channel("g1")), message_seq: 1, payload: (&b"edited"[..]).into(), ..Default::default() };
+    let edit = pb::EditRequest {
+        channel: Some(group_channel("g1")),
+        message_seq: 1,
+        payload: (&b"edited"[..]).into(),
+        ..Default::default()
+    };
     let claim = pb::ImportRequest { channel: Some(group_channel("g9")), more: true, ..Default::default() };
     assert_eq!(client.call(Op::Import(claim)).await.unwrap_err().code(), Code::NotReady);
     assert_eq!(client.edit(edit.clone()).await.unwrap_err().code(), Code::NotReady);
@@ -126,25 +139,40 @@ async fn release_0_2_data_opens_and_accepts_edits_after_raise() {
     copy_folder(&Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/folder/v2-features-5"), folder.path());
     let base_config = Config { node: wk_types::NodeId(251), ..node_config(folder.path(), 16) };
     let read = pb::ReadRequest { channel: Some(group_channel("team")), first: 0, last: 0, limit: 1_000, newest: false };
-    let edit =
-        pb::EditRequest { channel: Some(group_channel("team")), message_seq: 301, payload: (&b"edited"[..]).into(), ..Default::default() };
+    let edit = pb::EditRequest {
+        channel: Some(group_channel("team")),
+        message_seq: 301,
+        payload: (&b"edited"[..]).into(),
+        ..Default::default()
+    };
 
-    let node =
-        Node::open_with(folder.path(), &Config { feature_raise_delay: Duration::from_secs(3600), ..base_config.clone() }).await.unwrap();
+    let node = Node::open_with(
+        folder.path(),
+        &Config { feature_raise_delay: Duration::from_secs(3600), ..base_config.clone() },
+    )
+    .await
+    .unwrap();
     let mut client = Client::connect(&node.socket).await;
     let before = client.read(read.clone()).await.records;
-    assert_eq!(client.edit(edit.clone()).await.unwrap_err().code(), Code::NotReady, "release 0.2 could not read an edit");
+    assert_eq!(
+        client.edit(edit.clone()).await.unwrap_err().code(),
+        Code::NotReady,
+        "release 0.2 could not read an edit"
+    );
     drop(client);
     node.close().await;
 
     let node = Node::open_with(folder.path(), &base_config).await.unwrap();
-    wk_testkit::wait_until("features for edits", async || Ok((node.features() >= features::EDITS).then_some(()))).await.unwrap();
+    wk_testkit::wait_until("features for edits", async || Ok((node.features() >= features::EDITS).then_some(())))
+        .await
+        .unwrap();
     let mut client = Client::connect(&node.socket).await;
     assert_eq!(client.edit(edit).await.unwrap().version, 1);
     let after = client.read(read).await.records;
     let (before, after) = (StoredMessage::read_all(&before).unwrap(), StoredMessage::read_all(&after).unwrap());
     assert_eq!((before.len(), after.len()), (300, 300));
-    let changed: Vec<_> = before.iter().zip(&after).filter(|(old, new)| old.message != new.message).map(|(_, new)| new).collect();
+    let changed: Vec<_> =
+        before.iter().zip(&after).filter(|(old, new)| old.message != new.message).map(|(_, new)| new).collect();
     assert!(matches!(changed[..], [new] if new.message_seq == 301 && new.message.payload == b"edited"), "{changed:?}");
     node.close().await;
 }
@@ -185,7 +213,10 @@ async fn release_0_3_data_opens_and_records_changes_after_raise() {
             .iter()
             .map(|row| (row.message.payload, row.last_edit.map(|last| last.change)))
             .collect();
-        assert_eq!(messages, [(&b"one"[..], None), (b"again", Some(stored_message)), (b"three!", Some(pb::MessageChange::Unspecified))]);
+        assert_eq!(
+            messages,
+            [(&b"one"[..], None), (b"again", Some(stored_message)), (b"three!", Some(pb::MessageChange::Unspecified))]
+        );
         let conversation = client.lookup(ben.clone()).await.conversation.unwrap();
         assert_eq!((conversation.read, conversation.seen, conversation.joined), (2, None, 0));
         drop(client);

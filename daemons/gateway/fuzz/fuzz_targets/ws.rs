@@ -1,4 +1,5 @@
-//! Fuzzes the WebSocket decoder: it must not panic, must consume all input, and must give the same result however the input is split.
+//! Fuzzes the WebSocket decoder: it must not panic, must consume all input, and must give the same result however the
+//! input is split.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -13,10 +13,15 @@ use crate::messages::{CloseReason, ConnLocation, Event, Login};
 use crate::metrics::Metrics;
 use crate::traffic::{StatsBatch, Traffic};
 
-/// Creates a gateway with one reactor and a connection for each of these users. Connection ids count from 1, in the order of `uids`.
+/// Creates a gateway with one reactor and a connection for each of these users. Connection ids count from 1, in the
+/// order of `uids`.
 fn service_with_users(uids: &[String]) -> ConnectionsService {
     let (shared, metrics) = (Arc::<SharedState>::default(), Metrics::new(&wk_telemetry::Metrics::new()));
-    let hubs = Hubs::new(&HubDeps { settings: Arc::default(), shared: Arc::clone(&shared), metrics: metrics.clone() }, 1, || {});
+    let hubs = Hubs::new(
+        &HubDeps { settings: Arc::default(), shared: Arc::clone(&shared), metrics: metrics.clone() },
+        1,
+        || {},
+    );
     for (slot, uid) in (0..).zip(uids) {
         let location = ConnLocation { conn: ConnId(u64::from(slot) + 1), slot, reactor: 0 };
         shared.inc_pre_login_conns();
@@ -33,9 +38,19 @@ fn service_with_users(uids: &[String]) -> ConnectionsService {
             salt: "",
             has_valid_token: true,
         };
-        hubs.for_conn(location.conn).on_item(ProcessAddr::local(0), Kind::Connack, &item::Encoder::default().encode(&connack));
+        hubs.for_conn(location.conn).on_item(
+            ProcessAddr::local(0),
+            Kind::Connack,
+            &item::Encoder::default().encode(&connack),
+        );
     }
-    ConnectionsService { hubs: Arc::new(hubs), shared, reactors: vec![Arc::new(Mailbox::new(|| {}))], metrics, incarnation: 9 }
+    ConnectionsService {
+        hubs: Arc::new(hubs),
+        shared,
+        reactors: vec![Arc::new(Mailbox::new(|| {}))],
+        metrics,
+        incarnation: 9,
+    }
 }
 
 fn login(location: ConnLocation, uid: &str) -> Login {
@@ -65,7 +80,13 @@ fn login(location: ConnLocation, uid: &str) -> Login {
 fn conn_stats(conn: u64) -> ConnStats {
     let mut traffic = Traffic::default();
     traffic.received.msgs = u32::try_from(conn % 3).unwrap();
-    ConnStats { conn: ConnId(conn), peer: SocketAddr::from(([127, 0, 0, 1], 80)), traffic, pending_bytes: 0, last_active_ms: conn }
+    ConnStats {
+        conn: ConnId(conn),
+        peer: SocketAddr::from(([127, 0, 0, 1], 80)),
+        traffic,
+        pending_bytes: 0,
+        last_active_ms: conn,
+    }
 }
 
 /// Simulates a reactor with `count` connections.
@@ -108,10 +129,18 @@ async fn lists_top_connections_for_each_sort_order() {
     }
     let by_substring = ConnectionsRequest { uid: "99".into(), limit: 4, ..Default::default() };
     assert_eq!(list_conn_ids(&service, by_substring).await, [99, 199, 299, 399]);
-    let after_cursor =
-        ConnectionsRequest { sort: SortBy::Uid.into(), prefix: "u2".into(), after: "u2498".into(), limit: 9, ..Default::default() };
+    let after_cursor = ConnectionsRequest {
+        sort: SortBy::Uid.into(),
+        prefix: "u2".into(),
+        after: "u2498".into(),
+        limit: 9,
+        ..Default::default()
+    };
     assert_eq!(list_conn_ids(&service, after_cursor).await, [2_499, 2_500]);
-    assert_eq!(list_conn_ids(&service, ConnectionsRequest { limit: u32::MAX, ..Default::default() }).await.len(), 2_500);
+    assert_eq!(
+        list_conn_ids(&service, ConnectionsRequest { limit: u32::MAX, ..Default::default() }).await.len(),
+        2_500
+    );
     reactor.abort();
 }
 
@@ -134,7 +163,8 @@ fn thread_cpu_time() -> Duration {
     Duration::from_nanos(stat.split(' ').next().unwrap().parse().unwrap())
 }
 
-/// Measures how long a list request blocks the main thread: `cargo test -p wk-gateway --lib connections -- --ignored --nocapture`.
+/// Measures how long a list request blocks the main thread:
+/// `cargo test -p wk-gateway --lib connections -- --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn measure_main_thread_stall_during_listing() {

@@ -13,7 +13,8 @@ use crate::messages::{CloseReason, Command, ConnLocation, PendingSend};
 use crate::responses::{self, refusal};
 use crate::session::{LoginState, Session};
 
-/// Returns the sender and channel of a refused message. The manager shows them in its list of refused messages, and they are stored nowhere else.
+/// Returns the sender and channel of a refused message. The manager shows them in its list of refused messages, and
+/// they are stored nowhere else.
 fn refusal_details(body: &Bytes, reason: Reason) -> Option<RefusedMessage> {
     let send = item::Send::decode(body).ok()?;
     Some(RefusedMessage {
@@ -27,23 +28,25 @@ fn refusal_details(body: &Bytes, reason: Reason) -> Option<RefusedMessage> {
 }
 
 impl Hub {
-    /// Returns whether responses of the user worker at `from` about this connection are still valid. They are not if its bucket has moved to another
-    /// worker.
+    /// Returns whether responses of the user worker at `from` about this connection are still valid. They are not if
+    /// its bucket has moved to another worker.
     fn response_validity(&self, from: ProcessAddr, conn: ConnId) -> ResponseValidity {
         let bucket = self.sessions.get(&conn).map(|session| session.bucket);
-        bucket.zip(self.uplink.as_ref()).map_or(ResponseValidity::Valid, |(bucket, uplink)| uplink.response_validity(from, bucket))
+        bucket
+            .zip(self.uplink.as_ref())
+            .map_or(ResponseValidity::Valid, |(bucket, uplink)| uplink.response_validity(from, bucket))
     }
 
     pub(super) fn on_connack(&mut self, from: ProcessAddr, connack: &item::Connack<'_>) {
         let validity = self.response_validity(from, connack.conn);
-        // Ignore a refusal from a worker that no longer owns the bucket, but keep an accepted login. The CONNECT may already be removed from the
-        // link, and then no other worker would answer it.
+        // Ignore a refusal from a worker that no longer owns the bucket, but keep an accepted login. The CONNECT may
+        // already be removed from the link, and then no other worker would answer it.
         if validity == ResponseValidity::Stale && !connack.reason.is_success() {
             return;
         }
         self.respond_to_login(connack);
-        // If the bucket is moving or has moved, send the session to its new owner. That worker may have got its snapshot before this session existed,
-        // or may have answered the same CONNECT with other keys.
+        // If the bucket is moving or has moved, send the session to its new owner. That worker may have got its
+        // snapshot before this session existed, or may have answered the same CONNECT with other keys.
         let session = self.sessions.get(&connack.conn).filter(|session| session.is_authenticated());
         if let Some(session) = session.filter(|_| validity != ResponseValidity::Valid) {
             let (bucket, body) = (session.bucket, self.encoder.encode(&session.to_item()));
@@ -57,11 +60,19 @@ impl Hub {
         let id = id.take();
         if !connack.reason.is_success() {
             session.state = LoginState::Refused;
-            // COMPAT: close without a response, so that the client retries. The JavaScript SDKs do not retry after a refusal.
+            // COMPAT: close without a response, so that the client retries. The JavaScript SDKs do not retry after a
+            // refusal.
             if connack.reason == Reason::SYSTEM_ERROR {
                 return self.commands.push(Command::Close(session.location, CloseReason::Refused));
             }
-            let frame = refusal(session.json, session.version, id.as_ref(), connack.reason, connack.time_diff_ms, &self.settings);
+            let frame = refusal(
+                session.json,
+                session.version,
+                id.as_ref(),
+                connack.reason,
+                connack.time_diff_ms,
+                &self.settings,
+            );
             self.metrics.connack.add(frame.len());
             return self.commands.push(Command::Connack(session.location, frame.into(), false));
         }
@@ -80,7 +91,8 @@ impl Hub {
         self.send_to_push_worker(bucket, Kind::SessionUp, body, connack.conn.0);
     }
 
-    /// Call this when the push worker is known to have the session. Writes the CONNACK if it is still pending, and returns the session.
+    /// Call this when the push worker is known to have the session. Writes the CONNACK if it is still pending, and
+    /// returns the session.
     pub(super) fn open_session(&mut self, conn: ConnId) -> Option<&Session> {
         let session = self.sessions.get_mut(&conn).filter(|session| session.is_authenticated())?;
         if let LoginState::Registering { connack } = &mut session.state {
@@ -133,8 +145,8 @@ impl Hub {
         self.write(location, body.slice_ref(recv.frame));
     }
 
-    /// Writes a frame to each of the connections. The payload of a RECV is encrypted for each connection that has keys. A frame also shows that the
-    /// push worker has the session, so a pending CONNACK is written first.
+    /// Writes a frame to each of the connections. The payload of a RECV is encrypted for each connection that has keys.
+    /// A frame also shows that the push worker has the session, so a pending CONNACK is written first.
     pub(super) fn on_frame(&mut self, frame: &Bytes, conns: &[ConnId]) {
         // The frame is parsed only once, because all of these connections use the same protocol version.
         let mut parsed = None;
@@ -177,7 +189,13 @@ impl Hub {
     }
 
     /// Writes the response to a SEND.
-    pub(super) fn write_sendack(&mut self, pending: PendingSend, message_id: MessageId, message_seq: MessageSeq, reason: Reason) {
+    pub(super) fn write_sendack(
+        &mut self,
+        pending: PendingSend,
+        message_id: MessageId,
+        message_seq: MessageSeq,
+        reason: Reason,
+    ) {
         let PendingSend { location, client_seq, flags, id, size_bytes, accepted_us, body } = pending;
         let Some(session) = self.sessions.get(&location.conn) else { return };
         let decode_msg_no = || item::Send::decode(&body).map_or("", |send| send.client_msg_no);

@@ -1,5 +1,5 @@
-//! Serializes a hub for a reexec, in which a new gateway program replaces this one in the same process. The code destructures each struct, so a new
-//! field causes a compile error until it is serialized or explicitly ignored.
+//! Serializes a hub for a reexec, in which a new gateway program replaces this one in the same process. The code
+//! destructures each struct, so a new field causes a compile error until it is serialized or explicitly ignored.
 
 use std::collections::HashMap;
 
@@ -23,9 +23,17 @@ pub struct HubHandover {
 }
 
 impl HubHandover {
-    /// Parses the state that [`Hub::pack`] wrote. `locations` has the new location of each connection. `None`: the state is invalid.
+    /// Parses the state that [`Hub::pack`] wrote. `locations` has the new location of each connection. `None`: the
+    /// state is invalid.
     pub fn unpack(state: pb::HubState, locations: &ConnLocations) -> Option<Self> {
-        let pb::HubState { sessions, sends, subs: pending_subacks, last_sub: _, last_item_ms: _, answers: ready_subacks } = state;
+        let pb::HubState {
+            sessions,
+            sends,
+            subs: pending_subacks,
+            last_sub: _,
+            last_item_ms: _,
+            answers: ready_subacks,
+        } = state;
         // A connection that is gone gets a slot that does not exist, so the reactor drops responses to it.
         let locate = |conn| locations.get(&conn).copied().unwrap_or(ConnLocation { conn, slot: u32::MAX, reactor: 0 });
         let sub = |pb::SubState { token, conn, answer: suback }| (token, (locate(ConnId(conn)), suback));
@@ -56,8 +64,8 @@ impl HubHandover {
 }
 
 impl Hub {
-    /// Serializes the sessions, and the unanswered SENDs and SUBs. The hub's reactor must have stopped and carried out all commands. State that all
-    /// hubs share is not included.
+    /// Serializes the sessions, and the unanswered SENDs and SUBs. The hub's reactor must have stopped and carried out
+    /// all commands. State that all hubs share is not included.
     pub fn pack(&self) -> pb::HubState {
         let Self {
             settings: _,
@@ -91,8 +99,8 @@ impl Hub {
         }
     }
 
-    /// Installs the state from the previous program. Must be called before the first event. Returns the connections that were lost in the handover:
-    /// the caller must report them as closed.
+    /// Installs the state from the previous program. Must be called before the first event. Returns the connections
+    /// that were lost in the handover: the caller must report them as closed.
     pub fn restore(&mut self, handover: HubHandover) -> Vec<ConnLocation> {
         let HubHandover { sessions, in_flight, pending_subacks, ready_subacks, lost_conns } = handover;
         let authenticated = sessions.values().filter(|session| session.is_authenticated()).count();

@@ -1,5 +1,5 @@
-//! SUB and UNSUB of data channels (client.md §6.8). The response waits until the push worker of the user has received the subscription. So the
-//! client misses no message after the response.
+//! SUB and UNSUB of data channels (client.md §6.8). The response waits until the push worker of the user has received
+//! the subscription. So the client misses no message after the response.
 
 use wk_link::{Kind, item};
 use wk_types::Reason;
@@ -18,13 +18,17 @@ impl Hub {
         let is_subscribe = sub.action != SubAction::UNSUBSCRIBE;
         let is_edits_channel = sub.channel_id == EDITS_CHANNEL;
         let channels = session.channels.get_or_insert_default();
-        let at_limit = is_subscribe && channels.len() >= SUBSCRIPTIONS_MAX && !channels.contains(sub.channel_id.as_str());
+        let at_limit =
+            is_subscribe && channels.len() >= SUBSCRIPTIONS_MAX && !channels.contains(sub.channel_id.as_str());
         let refusal = match () {
-            // Every user may subscribe to this channel, because it carries only edits of messages in the user's own chats.
+            // Every user may subscribe to this channel, because it carries only edits of messages in the user's own
+            // chats.
             () if is_edits_channel => None,
             () if at_limit => Some(Reason::RATE_LIMIT),
             () if !wk_types::demo::can_send_to(&session.uid, &sub.channel_id) => Some(Reason::AUTH_FAIL),
-            () if !session.has_valid_token && self.settings.visitors.is_visitor(&session.uid) => Some(Reason::AUTH_FAIL),
+            () if !session.has_valid_token && self.settings.visitors.is_visitor(&session.uid) => {
+                Some(Reason::AUTH_FAIL)
+            }
             () => None,
         };
         match is_subscribe {
@@ -54,7 +58,8 @@ impl Hub {
         self.send_to_push_worker(bucket, if is_subscribe { Kind::Subscribe } else { Kind::Unsubscribe }, body, token);
     }
 
-    /// Responds to the SUB with this token, after the push worker has received it. Returns false if no SUB has this token.
+    /// Responds to the SUB with this token, after the push worker has received it. Returns false if no SUB has this
+    /// token.
     pub(super) fn complete_sub(&mut self, token: u64) -> bool {
         let Some((location, frame)) = self.pending_subacks.remove(&token) else { return false };
         self.commands.push(Command::Suback(location, frame));

@@ -85,12 +85,14 @@ impl Fixture {
         commands.into()
     }
 
-    /// Serializes the hub and restores it, as in a reexec to a new program. Tests do this after most steps, because it must not change any result.
+    /// Serializes the hub and restores it, as in a reexec to a new program. Tests do this after most steps, because it
+    /// must not change any result.
     fn simulate_reexec(&mut self) {
         let state = self.hub.pack();
         let Hub { settings, shared, metrics, sessions, .. } = &self.hub;
         let locations = sessions.values().map(|session| (session.location.conn, session.location)).collect();
-        let mut hub = Hub::new(HubDeps { settings: Arc::clone(settings), shared: Arc::clone(shared), metrics: metrics.clone() });
+        let mut hub =
+            Hub::new(HubDeps { settings: Arc::clone(settings), shared: Arc::clone(shared), metrics: metrics.clone() });
         hub.attach_uplink(Arc::new(self.uplink.clone()));
         assert_eq!(hub.restore(HubHandover::unpack(state, &locations).unwrap()), []);
         self.hub = hub;
@@ -175,7 +177,12 @@ impl Fixture {
             accepted_us: 7,
             body,
         };
-        self.hub.on_event(Event::Send(SendEvent { bucket: Bucket::for_key("ann"), message_id, accepted_ms: 1_000, pending }));
+        self.hub.on_event(Event::Send(SendEvent {
+            bucket: Bucket::for_key("ann"),
+            message_id,
+            accepted_ms: 1_000,
+            pending,
+        }));
     }
 
     fn sendack(&mut self, message_id: i64) {
@@ -206,7 +213,9 @@ fn connack_waits_for_the_push_worker() {
     let session = item::Session::decode(&body).unwrap();
     assert_eq!((session.uid, session.aes_key, session.device_level), ("ann", [1; 16], DeviceLevel::MASTER));
     fixture.hub.on_item_received(LOCATION.conn.0);
-    let Some(Command::Connack(LOCATION, frame, true)) = fixture.take_commands().pop_front() else { panic!("no connack") };
+    let Some(Command::Connack(LOCATION, frame, true)) = fixture.take_commands().pop_front() else {
+        panic!("no connack")
+    };
     check_frame(&frame, Version::V5, |frame| {
         let ServerFrame::Connack(connack) = frame else { panic!("not a connack") };
         assert_eq!((connack.server_version, connack.time_diff, connack.salt.as_str()), (5, 9, "salt"));
@@ -222,7 +231,9 @@ fn refusal_uses_client_version_and_is_not_sent_to_workers() {
     let mut fixture = Fixture::new();
     fixture.login(2, false);
     fixture.connack(Reason::BAN);
-    let Some(Command::Connack(LOCATION, frame, false)) = fixture.take_commands().pop_front() else { panic!("no connack") };
+    let Some(Command::Connack(LOCATION, frame, false)) = fixture.take_commands().pop_front() else {
+        panic!("no connack")
+    };
     assert_eq!(frame.first(), Some(&0x20));
     fixture.hub.on_event(Event::Closed(LOCATION, CloseReason::Refused));
     assert_eq!(fixture.uplink.0.lock().user_items.len(), 1);
@@ -230,7 +241,9 @@ fn refusal_uses_client_version_and_is_not_sent_to_workers() {
 
     fixture.login(5, true);
     fixture.connack(Reason::BAN);
-    let Some(Command::Connack(LOCATION, frame, false)) = fixture.take_commands().pop_front() else { panic!("no connack") };
+    let Some(Command::Connack(LOCATION, frame, false)) = fixture.take_commands().pop_front() else {
+        panic!("no connack")
+    };
     assert_eq!(&frame[..], br#"{"jsonrpc":"2.0","id":"1","error":{"code":19,"message":"ReasonBan"}}"#);
 }
 
@@ -286,7 +299,10 @@ fn payloads_are_encrypted_for_binary_clients_with_keys() {
         assert_eq!((commands.len(), fixture.hub.metrics.output_orphans.get()), (0, 1));
         let (encrypted, mut plaintext) = (wk_wire::decode_recv(&frame, version).unwrap(), Vec::new());
         fixture.hub.session(LOCATION.conn).unwrap().keys().unwrap().open_recv(&encrypted, &mut plaintext).unwrap();
-        assert_eq!((&plaintext[..], wk_wire::RecvRef { msg_key: "", payload: b"hello", ..encrypted }), (&b"hello"[..], recv));
+        assert_eq!(
+            (&plaintext[..], wk_wire::RecvRef { msg_key: "", payload: b"hello", ..encrypted }),
+            (&b"hello"[..], recv)
+        );
     }
     // EVENTs and JSON texts are not encrypted.
     for (json, frame) in [(false, &b"\xc0\x00"[..]), (true, br#"{"method":"recv"}"#)] {
@@ -314,10 +330,16 @@ fn recvacks_are_batched_and_sent_before_session_down() {
         std::mem::take(&mut fixture.uplink.0.lock().push_items)
     };
     let items = push_items(Some(ProcessAddr::local(0)));
-    assert_eq!(items.iter().map(|item| item.0).collect::<Vec<_>>(), [Kind::Receipts, Kind::SessionDown, Kind::Receipts]);
+    assert_eq!(
+        items.iter().map(|item| item.0).collect::<Vec<_>>(),
+        [Kind::Receipts, Kind::SessionDown, Kind::Receipts]
+    );
     assert_eq!(item::Receipt::decode_all(&items[0].1).collect::<Vec<_>>(), [receipt(1), receipt(2)]);
     let items = push_items(None);
-    assert_eq!(items.iter().map(|item| item.0).collect::<Vec<_>>(), [Kind::Recvack, Kind::Recvack, Kind::SessionDown, Kind::Recvack]);
+    assert_eq!(
+        items.iter().map(|item| item.0).collect::<Vec<_>>(),
+        [Kind::Recvack, Kind::Recvack, Kind::SessionDown, Kind::Recvack]
+    );
     assert_eq!(item::Recvack::decode(&items[3].1).unwrap().message_id, 3);
 }
 
@@ -345,7 +367,10 @@ fn duplicate_sendack_is_written_and_settled_once() {
     assert!(commands.is_empty());
     check_frame(&frame, Version::V6, |frame| {
         let ServerFrame::Sendack(ack) = frame else { panic!("not a sendack") };
-        assert_eq!((ack.message_id, ack.message_seq, ack.client_seq, ack.client_msg_no, ack.flags.get()), (101, 6, 11, "no-1", 2));
+        assert_eq!(
+            (ack.message_id, ack.message_seq, ack.client_seq, ack.client_msg_no, ack.flags.get()),
+            (101, 6, 11, "no-1", 2)
+        );
     });
     assert_eq!(fixture.uplink.0.lock().settled, [2]);
 }
@@ -358,7 +383,9 @@ fn expired_send_gets_reason_15_and_late_sendack_settles() {
     fixture.hub.expire(5_999);
     assert!(fixture.take_commands().is_empty());
     fixture.hub.expire(6_000);
-    let Some(Command::Sendack(LOCATION, frame, 40, 7)) = fixture.take_commands().pop_front() else { panic!("no answer") };
+    let Some(Command::Sendack(LOCATION, frame, 40, 7)) = fixture.take_commands().pop_front() else {
+        panic!("no answer")
+    };
     assert_eq!(
         &frame[..],
         br#"{"jsonrpc":"2.0","id":"q","result":{"header":{"redDot":true},"messageId":"1","messageSeq":0,"reasonCode":15}}"#
@@ -381,7 +408,8 @@ fn closed_session_is_reported_to_both_pools() {
 #[test]
 fn snapshot_lists_sessions_with_pending_sends_first() {
     let mut fixture = Fixture::new();
-    let item_counts = |fixture: &mut Fixture, owned| fixture.hub.session_items(Pool::Push, &|_| owned).map(|items| items.len());
+    let item_counts =
+        |fixture: &mut Fixture, owned| fixture.hub.session_items(Pool::Push, &|_| owned).map(|items| items.len());
     fixture.login(5, false);
     assert_eq!(item_counts(&mut fixture, true), [0, 0]);
     fixture.connack(Reason::SUCCESS);
@@ -404,7 +432,13 @@ fn poisoned_send_fails_and_poisoned_connect_closes() {
         assert_eq!(ack.reason, Reason::SYSTEM_ERROR);
     });
     let body = fixture.uplink.0.lock().user_items[0].1.clone();
-    fixture.hub.on_poison(&PoisonedItem { slot: 0, kind: Kind::Connect, bucket: Bucket::for_key("ann"), body, token: 0 });
+    fixture.hub.on_poison(&PoisonedItem {
+        slot: 0,
+        kind: Kind::Connect,
+        bucket: Bucket::for_key("ann"),
+        body,
+        token: 0,
+    });
     assert!(matches!(fixture.take_commands().pop_front(), Some(Command::Close(LOCATION, CloseReason::Refused))));
 }
 
@@ -412,7 +446,12 @@ fn poisoned_send_fails_and_poisoned_connect_closes() {
 fn kick_writes_a_disconnect_first() {
     let mut fixture = Fixture::new();
     fixture.open_session(5, false);
-    let kick = item::Kick { conn: LOCATION.conn, disconnect_reason: Some(Reason::CONNECT_KICK), text: "bye", close_after_ms: 2_000 };
+    let kick = item::Kick {
+        conn: LOCATION.conn,
+        disconnect_reason: Some(Reason::CONNECT_KICK),
+        text: "bye",
+        close_after_ms: 2_000,
+    };
     fixture.hub.on_item(ProcessAddr::local(0), Kind::Kick, &Encoder::default().encode(&kick));
     let Some(Command::Kick(LOCATION, frame, 2_000)) = fixture.take_commands().pop_front() else { panic!("no kick") };
     check_frame(&frame, Version::V5, |frame| assert!(matches!(frame, ServerFrame::Disconnect(d) if d.text == "bye")));
@@ -470,7 +509,10 @@ fn edits_subscription_gets_ready_event() {
         let Some(Command::Suback(LOCATION, frame)) = fixture.take_commands().pop_front() else { panic!("no answer") };
         if json {
             let text = String::from_utf8(frame.to_vec()).unwrap();
-            assert!(text.contains(r#""type":"message_updates.ready""#) && text.contains(r#""data":"{\"enabled\":true}""#), "{text}");
+            assert!(
+                text.contains(r#""type":"message_updates.ready""#) && text.contains(r#""data":"{\"enabled\":true}""#),
+                "{text}"
+            );
         } else {
             check_frame(&frame, Version::V5, |frame| {
                 let ServerFrame::Event(event) = frame else { panic!("not an event") };
@@ -514,12 +556,21 @@ fn restore_writes_ready_subacks_and_reports_lost_conns() {
     let mut fixture = Fixture::new();
     fixture.open_session(5, false);
     let mut state = fixture.hub.pack();
-    state.answers.push(wk_proto::gateway::v1::SubState { token: 0, conn: LOCATION.conn.0, answer: Bytes::from_static(b"suback") });
-    let lost = fixture.hub.restore(HubHandover::unpack(state, &[(LOCATION.conn, LOCATION)].into_iter().collect()).unwrap());
+    state.answers.push(wk_proto::gateway::v1::SubState {
+        token: 0,
+        conn: LOCATION.conn.0,
+        answer: Bytes::from_static(b"suback"),
+    });
+    let lost =
+        fixture.hub.restore(HubHandover::unpack(state, &[(LOCATION.conn, LOCATION)].into_iter().collect()).unwrap());
     assert_eq!(lost, []);
-    assert!(matches!(fixture.take_commands().pop_front(), Some(Command::Suback(LOCATION, frame)) if &frame[..] == b"suback"));
+    assert!(
+        matches!(fixture.take_commands().pop_front(), Some(Command::Suback(LOCATION, frame)) if &frame[..] == b"suback")
+    );
     // A session whose socket was not handed over is reported as lost.
-    let lost = fixture.hub.restore(HubHandover::unpack(fixture.hub.pack(), &crate::session::ConnLocations::default()).unwrap());
+    let lost = fixture
+        .hub
+        .restore(HubHandover::unpack(fixture.hub.pack(), &crate::session::ConnLocations::default()).unwrap());
     assert_eq!(lost.iter().map(|location| location.conn).collect::<Vec<_>>(), [LOCATION.conn]);
 }
 

@@ -1,5 +1,6 @@
-//! Serializes all hubs for a reexec, in which a new gateway program replaces this one in the same process. The new program may have another number
-//! of reactors. So the state is not grouped by hub: each entry has a connection id, and is restored in the hub that gets this connection.
+//! Serializes all hubs for a reexec, in which a new gateway program replaces this one in the same process. The new
+//! program may have another number of reactors. So the state is not grouped by hub: each entry has a connection id, and
+//! is restored in the hub that gets this connection.
 
 use std::sync::atomic::Ordering;
 
@@ -21,8 +22,8 @@ pub struct HubsHandover {
 }
 
 impl HubsHandover {
-    /// Parses the state that [`Hubs::pack`] wrote, and distributes it over `reactors` hubs. `locations` has the new location of each connection. `None`:
-    /// the state is invalid.
+    /// Parses the state that [`Hubs::pack`] wrote, and distributes it over `reactors` hubs. `locations` has the new
+    /// location of each connection. `None`: the state is invalid.
     #[must_use]
     pub fn unpack(state: pb::HubState, locations: &ConnLocations, reactors: usize) -> Option<Self> {
         let pb::HubState { sessions, sends, subs, last_sub: last_sub_token, last_item_ms, answers: responses } = state;
@@ -41,7 +42,10 @@ impl HubsHandover {
         for response in responses {
             states.get_mut(hub_index(response.conn))?.answers.push(response);
         }
-        let hubs = states.into_iter().map(|hub_state| hub::HubHandover::unpack(hub_state, locations)).collect::<Option<_>>()?;
+        let hubs = states
+            .into_iter()
+            .map(|hub_state| hub::HubHandover::unpack(hub_state, locations))
+            .collect::<Option<_>>()?;
         Some(Self { hubs, last_sub_token, last_item_ms })
     }
 }
@@ -51,9 +55,11 @@ impl Hubs {
     #[must_use]
     pub fn pack(&self) -> pb::HubState {
         let last_item_ms = self.last_item_ms.load(Ordering::Relaxed);
-        let mut merged = pb::HubState { last_sub: self.shared.last_sub_token(), last_item_ms, ..pb::HubState::default() };
+        let mut merged =
+            pb::HubState { last_sub: self.shared.last_sub_token(), last_item_ms, ..pb::HubState::default() };
         for hub in &self.hubs {
-            let pb::HubState { sessions, sends, subs, last_sub: _, last_item_ms: _, answers: responses } = hub.lock().pack();
+            let pb::HubState { sessions, sends, subs, last_sub: _, last_item_ms: _, answers: responses } =
+                hub.lock().pack();
             merged.sessions.extend(sessions);
             merged.sends.extend(sends);
             merged.subs.extend(subs);
@@ -62,8 +68,8 @@ impl Hubs {
         merged
     }
 
-    /// Installs the state from the previous program: first in each hub, then the connections in its reactor. The links must already be attached, or
-    /// the first messages of clients would be lost.
+    /// Installs the state from the previous program: first in each hub, then the connections in its reactor. The links
+    /// must already be attached, or the first messages of clients would be lost.
     pub fn restore(&self, handover: HubsHandover, clients: Vec<RestoredConns>) {
         debug_assert!(self.uplink.get().is_some(), "the links are attached");
         self.shared.restore_sub_token(handover.last_sub_token);

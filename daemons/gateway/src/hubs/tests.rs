@@ -150,7 +150,15 @@ fn connack(conn: ConnId) -> item::Connack<'static> {
 }
 
 fn send(location: ConnLocation, message_id: MessageId) -> Event {
-    let pending = PendingSend { location, client_seq: 1, flags: Flags::NONE, id: None, size_bytes: 40, accepted_us: 7, body: Bytes::new() };
+    let pending = PendingSend {
+        location,
+        client_seq: 1,
+        flags: Flags::NONE,
+        id: None,
+        size_bytes: 40,
+        accepted_us: 7,
+        body: Bytes::new(),
+    };
     Event::Send(SendEvent { bucket: Bucket::default(), message_id, accepted_ms: 10, pending })
 }
 
@@ -173,12 +181,16 @@ fn worker_items_reach_only_the_reactor_of_their_conn() {
         }
         let commands = fixture.run_round(reactor, Vec::new());
         assert!(
-            matches!(&commands[..], [Command::Sendack(to, _, 40, 7), Command::Write(write_to, frame)] if (*to, *write_to) == (location, location) && &frame[..] == b"frame"),
+            matches!(&commands[..], [Command::Sendack(to, _, 40, 7), Command::Write(write_to, frame)] if (*to,
+                *write_to) == (location, location) && &frame[..] == b"frame"),
             "in their order: {commands:?}"
         );
         assert_eq!(fixture.hubs.shared.output_budget.get(), 0);
     }
-    assert_eq!((fixture.hubs.session_count(), fixture.hubs.pending_requests(), fixture.hubs.metrics.late_sendacks.get()), (3, 0, 0));
+    assert_eq!(
+        (fixture.hubs.session_count(), fixture.hubs.pending_requests(), fixture.hubs.metrics.late_sendacks.get()),
+        (3, 0, 0)
+    );
 }
 
 #[test]
@@ -192,11 +204,11 @@ fn fan_out_frame_reaches_its_reactors_in_order() {
     fixture.deliver(Kind::RecvOut, &item::RecvOut { conn: fixture.first_conn(0).conn, frame: b"next" });
     assert!(!fixture.hubs.has_capacity() && fixture.reactors[1].is_empty());
     let commands = fixture.run_round(0, Vec::new());
-    assert!(matches!(&commands[..], [Command::Write(..), Command::Write(..), Command::Write(_, next)] if &next[..] == b"next"));
+    assert!(matches!(&commands[..],
+            [Command::Write(..), Command::Write(..), Command::Write(_, next)] if &next[..] == b"next"));
     assert!(fixture.hubs.has_capacity());
-    assert!(
-        matches!(&fixture.run_round(2, Vec::new())[..], [Command::Write(to, written)] if *to == fixture.first_conn(2) && *written == frame)
-    );
+    assert!(matches!(&fixture.run_round(2, Vec::new())[..],
+            [Command::Write(to, written)] if *to == fixture.first_conn(2) && *written == frame));
     assert_eq!((fixture.hubs.shared.output_budget.get(), fixture.hubs.mailbox_budget.get()), (0, 0));
     fixture.hubs.deliver(5, ProcessAddr::local(0), [(Kind::FrameOut, Bytes::from_static(&[9; 5]))]);
     assert_eq!(fixture.hubs.metrics.item_errors.get(), 1);
@@ -297,7 +309,10 @@ fn handover_from_three_reactors_to_one_and_back() {
     for n in 0..3 {
         fixture.deliver(Kind::Sendack, &sendack(100 + i64::from(n)));
         let commands = fixture.run_round(n, Vec::new());
-        assert!(matches!(commands[..], [Command::Sendack(to, ..)] if to.conn == conns[usize::from(n)]), "{n}: {commands:?}");
+        assert!(
+            matches!(commands[..], [Command::Sendack(to, ..)] if to.conn == conns[usize::from(n)]),
+            "{n}: {commands:?}"
+        );
     }
     assert_eq!(fixture.hubs.pending_requests(), 0);
     assert!(fixture.uplink.item_count.load(Ordering::Relaxed) == 0, "workers hear of nothing");

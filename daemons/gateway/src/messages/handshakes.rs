@@ -1,5 +1,5 @@
-//! Counts TLS handshakes in progress. When a new gateway program takes over the connections, it cannot continue a handshake. So the reexec waits
-//! until the handshakes have finished.
+//! Counts TLS handshakes in progress. When a new gateway program takes over the connections, it cannot continue a
+//! handshake. So the reexec waits until the handshakes have finished.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -22,7 +22,8 @@ impl HandshakeTracker {
     /// Begins a handshake. `None`: new handshakes are held back. Retry after [`super::Command::Resume`].
     #[must_use]
     pub fn try_begin(&self) -> Option<HandshakeGuard> {
-        // Increment before checking `on_hold`. Then either this call sees `on_hold`, or the caller of `set_hold` sees this handshake in the count.
+        // Increment before checking `on_hold`. Then either this call sees `on_hold`, or the caller of `set_hold` sees
+        // this handshake in the count.
         self.0.in_progress.fetch_add(1, Ordering::SeqCst);
         let handshake_guard = HandshakeGuard(self.clone());
         (!self.0.on_hold.load(Ordering::SeqCst)).then_some(handshake_guard)

@@ -60,8 +60,8 @@ impl<T> Mailbox<T> {
         std::mem::swap(&mut *self.queue.lock(), out);
     }
 
-    /// Announces that the receiver is about to sleep. Returns false if it must not sleep, because the queue has items. Call [`Mailbox::mark_awake`] after
-    /// the sleep.
+    /// Announces that the receiver is about to sleep. Returns false if it must not sleep, because the queue has items.
+    /// Call [`Mailbox::mark_awake`] after the sleep.
     pub fn prepare_sleep(&self) -> bool {
         self.asleep.store(true, Ordering::SeqCst);
         let empty = self.queue.lock().is_empty();

@@ -94,8 +94,10 @@ impl Reactor {
             Err(_) if cancelled => {}
             Err(err) => {
                 self.deps.metrics.accept_errors.inc();
-                // Back off only when descriptors or memory are missing, not when a connection ended before it was accepted.
-                should_back_off = !matches!(err.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR | libc::EAGAIN | libc::EPROTO));
+                // Back off only when descriptors or memory are missing, not when a connection ended before it was
+                // accepted.
+                should_back_off =
+                    !matches!(err.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR | libc::EAGAIN | libc::EPROTO));
                 static ACCEPT_ERROR_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
                 if let Some(suppressed) = ACCEPT_ERROR_LOG.check().filter(|_| should_back_off) {
                     tracing::warn!(%err, suppressed, "clients cannot be accepted, tried again soon");
@@ -109,13 +111,15 @@ impl Reactor {
             listener.armed = false;
         }
         if self.accepting && should_back_off {
-            self.wheel.insert(self.state.now_ms + u64::try_from(ACCEPT_BACKOFF.as_millis()).unwrap_or(100), ACCEPT_TIMER);
+            self.wheel
+                .insert(self.state.now_ms + u64::try_from(ACCEPT_BACKOFF.as_millis()).unwrap_or(100), ACCEPT_TIMER);
             return Ok(());
         }
         if self.accepting { self.arm_accepts() } else { self.report_accept_stopped() }
     }
 
-    /// Passes an accepted socket to the next sub reactor, or keeps it if there is none. Closes the socket if too few file descriptors are left.
+    /// Passes an accepted socket to the next sub reactor, or keeps it if there is none. Closes the socket if too few
+    /// file descriptors are left.
     fn dispatch_socket(&mut self, socket: OwnedFd, transport: Transport) {
         let admission = Admission::for_socket(&socket);
         if admission != Admission::Serve {
@@ -175,7 +179,8 @@ impl Reactor {
         let conn = ConnId::new(settings.node, settings.slot, counter);
         let entry = self.slots.vacant_entry();
         let index = entry.key();
-        let location = ConnLocation { conn, slot: u32::try_from(index).unwrap_or(u32::MAX), reactor: self.wiring.index };
+        let location =
+            ConnLocation { conn, slot: u32::try_from(index).unwrap_or(u32::MAX), reactor: self.wiring.index };
         let mut conn = Conn::new(location, transport, peer, settings, self.state.now_ms);
         if Admission::for_socket(&socket) != Admission::Serve {
             conn.registration = Registration::OverFdLimit;

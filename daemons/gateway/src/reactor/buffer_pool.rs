@@ -1,4 +1,5 @@
-//! Pool of output buffers. A connection takes a buffer only while it has output, so idle connections use no buffer memory.
+//! Pool of output buffers. A connection takes a buffer only while it has output, so idle connections use no buffer
+//! memory.
 
 use crate::limits::{POOLED_BUFFER_BYTES_MAX, POOLED_BUFFERS_MAX};
 
@@ -17,7 +18,10 @@ impl BufferPool {
 
     /// Returns a buffer to the pool. The buffer is freed if it is large or if the pool is full.
     pub fn put(&mut self, mut buffer: Vec<u8>) {
-        if buffer.capacity() > 0 && buffer.capacity() <= POOLED_BUFFER_BYTES_MAX && self.spare.len() < POOLED_BUFFERS_MAX {
+        if buffer.capacity() > 0
+            && buffer.capacity() <= POOLED_BUFFER_BYTES_MAX
+            && self.spare.len() < POOLED_BUFFERS_MAX
+        {
             buffer.clear();
             self.spare.push(buffer);
         }

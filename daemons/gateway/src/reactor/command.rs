@@ -68,7 +68,8 @@ impl Reactor {
     /// Reports the connections in the next [`INSPECT_BATCH_SLOTS`] slots, starting at `from`.
     fn inspect(&self, from: usize) -> StatsBatch {
         let (next_slot, end) = (from.saturating_add(INSPECT_BATCH_SLOTS), self.slots.capacity());
-        let slots = (from..next_slot.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.closing.is_none());
+        let slots =
+            (from..next_slot.min(end)).filter_map(|index| self.slots.get(index)).filter(|slot| slot.closing.is_none());
         let stats = slots.map(|slot| {
             let Conn { location, traffic, peer, last_active_ms, .. } = slot.conn;
             ConnStats { conn: location.conn, peer, traffic, pending_bytes: slot.unsent_bytes(), last_active_ms }
@@ -77,12 +78,16 @@ impl Reactor {
     }
 
     /// Runs `f` on a connection. A panic ends only this connection. Returns false if the connection is gone or ending.
-    fn with_conn(&mut self, location: ConnLocation, f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>) -> bool {
+    fn with_conn(
+        &mut self,
+        location: ConnLocation,
+        f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
+    ) -> bool {
         self.find_slot(location).is_some_and(|index| self.with_slot(index, f))
     }
 
-    /// Writes a RECV. One round can bring many RECVs for a client that does not read. So the output limits are checked at once, not only at the end
-    /// of the round.
+    /// Writes a RECV. One round can bring many RECVs for a client that does not read. So the output limits are checked
+    /// at once, not only at the end of the round.
     fn on_recv(&mut self, location: ConnLocation, frame: &Bytes) {
         let Some(index) = self.find_slot(location) else { return };
         let handled = self.with_slot(index, |conn, cx| {
@@ -94,7 +99,8 @@ impl Reactor {
         }
     }
 
-    /// Writes the CONNACK in a separate send, because some clients lose frames that arrive in the same read as the CONNACK (client.md §8.3).
+    /// Writes the CONNACK in a separate send, because some clients lose frames that arrive in the same read as the
+    /// CONNACK (client.md §8.3).
     fn on_connack(&mut self, location: ConnLocation, frame: &Bytes) -> io::Result<()> {
         let Some(index) = self.find_slot(location) else { return Ok(()) };
         let awaits_connack = self.slots.get(index).is_some_and(|s| s.conn.stage == Stage::AwaitingConnack);
@@ -137,7 +143,8 @@ impl Reactor {
         for key in std::mem::take(&mut self.state.blocked_conns) {
             let index = key.slot as usize;
             if let Some(slot) = self.slots.get_mut(index).filter(|s| s.generation == key.generation) {
-                // The connection was removed from the list of waiting connections. If it still has to wait, it is added again.
+                // The connection was removed from the list of waiting connections. If it still has to wait, it is added
+                // again.
                 slot.conn.awaits_resume = false;
                 if !self.with_slot(index, Conn::resume) {
                     self.mark_dirty(index);
@@ -146,13 +153,16 @@ impl Reactor {
         }
     }
 
-    /// Stops accepting connections and SENDs. Clients that are already accepted may finish their login, so that they see no failed login before they
-    /// reconnect. A client that has sent nothing yet is closed soon.
+    /// Stops accepting connections and SENDs. Clients that are already accepted may finish their login, so that they
+    /// see no failed login before they reconnect. A client that has sent nothing yet is closed soon.
     fn on_quiesce(&mut self) -> io::Result<()> {
         self.state.quiesced = true;
         let settings = &self.deps.settings;
-        let silent: Vec<(usize, u64)> =
-            self.slots.iter_mut().filter_map(|(index, slot)| Some((index, slot.conn.shorten_deadline(settings)?))).collect();
+        let silent: Vec<(usize, u64)> = self
+            .slots
+            .iter_mut()
+            .filter_map(|(index, slot)| Some((index, slot.conn.shorten_deadline(settings)?)))
+            .collect();
         for (index, due_ms) in silent {
             if due_ms <= self.state.now_ms {
                 self.close_conn(index, CloseRequest::immediate(CloseReason::Stopping));
@@ -167,7 +177,8 @@ impl Reactor {
     fn on_drain(&mut self) -> io::Result<()> {
         self.draining = true;
         // A client that has not sent anything has no output to flush.
-        let slots: Vec<(usize, bool)> = self.slots.iter().map(|(index, slot)| (index, !slot.conn.is_silent())).collect();
+        let slots: Vec<(usize, bool)> =
+            self.slots.iter().map(|(index, slot)| (index, !slot.conn.is_silent())).collect();
         for (index, flush) in slots {
             self.close_conn(index, CloseRequest { reason: CloseReason::Stopping, flush });
         }

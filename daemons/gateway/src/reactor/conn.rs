@@ -1,11 +1,14 @@
-//! State machine of one connection. It takes received bytes and responses from workers, and produces events and output. It uses no socket and no clock.
+//! State machine of one connection. It takes received bytes and responses from workers, and produces events and output.
+//! It uses no socket and no clock.
 //!
-//! The protocol layers have their own modules: [`super::stream`] (PROXY header, TLS, HTTP upgrade, WebSocket), [`super::frames`] (binary protocol)
-//! and [`super::json_rpc`] (JSON-RPC). This module has what they share: the stage, the limits and the responses.
+//! The protocol layers have their own modules: [`super::stream`] (PROXY header, TLS, HTTP upgrade, WebSocket),
+//! [`super::frames`] (binary protocol) and [`super::json_rpc`] (JSON-RPC). This module has what they share: the stage,
+//! the limits and the responses.
 //!
 //! A frame that cannot be processed yet is *parked*: it is buffered as it was received.
 //!
-//! INVARIANT: while a SEND is parked, every later SEND of the connection is parked behind it. Other frames may overtake parked SENDs.
+//! INVARIANT: while a SEND is parked, every later SEND of the connection is parked behind it. Other frames may overtake
+//! parked SENDs.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -82,7 +85,8 @@ impl CloseRequest {
     }
 }
 
-/// Context for handling one connection. `out` belongs to the connection; all other fields are borrowed from the reactor.
+/// Context for handling one connection. `out` belongs to the connection; all other fields are borrowed from the
+/// reactor.
 pub(super) struct ConnContext<'a> {
     /// Output of this connection, ready for its socket.
     pub(super) out: &'a mut Vec<u8>,
@@ -123,8 +127,8 @@ pub(super) struct Conn {
     pub(super) transport: Transport,
     pub(super) json: bool,
     pub(super) registration: Registration,
-    /// True while the connection waits for [`crate::messages::Command::Resume`]. The causes are a lack of message ids, a full link, or a TLS
-    /// handshake that is delayed by a reexec to a new gateway program.
+    /// True while the connection waits for [`crate::messages::Command::Resume`]. The causes are a lack of message ids,
+    /// a full link, or a TLS handshake that is delayed by a reexec to a new gateway program.
     pub(super) awaits_resume: bool,
     pub(super) version: Version,
     pub(super) dialect: Dialect,
@@ -148,27 +152,34 @@ pub(super) struct Conn {
     pub(super) parked: Option<Box<ParkedFrames>>,
     pending_sends: u32,
     pending_send_bytes: u32,
-    /// Number of RECVs that are written and not acknowledged, capped at [`UNACKED_RECVS_MAX`]. A RECVACK is passed to the push worker only if this is
-    /// above 0.
+    /// Number of RECVs that are written and not acknowledged, capped at [`UNACKED_RECVS_MAX`]. A RECVACK is passed to
+    /// the push worker only if this is above 0.
     unacked_recvs: u16,
     /// Number of unanswered SUBs and UNSUBs.
     pub(super) pending_subs: u16,
     /// Traffic since the login.
     pub(super) traffic: Traffic,
     pub(super) accepted_ms: u64,
-    /// Time when the client last sent something. PONGs that answer the gateway's PINGs do not count. Unit: monotonic ms.
+    /// Time when the client last sent something. PONGs that answer the gateway's PINGs do not count. Unit: monotonic
+    /// ms.
     pub(super) last_active_ms: u64,
     /// Time when the gateway last sent a WebSocket PING; 0: never. Unit: monotonic ms.
     pub(super) last_ping_ms: u64,
     /// The client has not answered the last WebSocket PING yet.
     pub(super) awaits_pong: bool,
-    /// Deadline for closing the connection; 0: none. Set for a kick, for a connection that is ending, and for a client that has sent nothing when the
-    /// gateway stops. Unit: monotonic ms.
+    /// Deadline for closing the connection; 0: none. Set for a kick, for a connection that is ending, and for a client
+    /// that has sent nothing when the gateway stops. Unit: monotonic ms.
     pub(super) close_deadline_ms: u64,
 }
 
 impl Conn {
-    pub(super) fn new(location: ConnLocation, transport: Transport, peer: SocketAddr, settings: &Settings, now_ms: u64) -> Self {
+    pub(super) fn new(
+        location: ConnLocation,
+        transport: Transport,
+        peer: SocketAddr,
+        settings: &Settings,
+        now_ms: u64,
+    ) -> Self {
         use wk_wire::detect::ProxyMode;
         let expects_proxy = match settings.proxy_mode {
             ProxyMode::Off => false,
@@ -247,9 +258,14 @@ impl Conn {
         cx.metrics.connect.add(len);
         self.version = Version::negotiate(connect.version);
         self.dialect = dialect;
-        let over_limit =
-            if self.registration == Registration::OverFdLimit { Some((Reason::SYSTEM_ERROR, CloseReason::FdLimit)) } else { None };
-        if let Some((reason, close_reason)) = over_limit.or_else(|| Some((ids::check_connect(&connect).err()?, CloseReason::Refused))) {
+        let over_limit = if self.registration == Registration::OverFdLimit {
+            Some((Reason::SYSTEM_ERROR, CloseReason::FdLimit))
+        } else {
+            None
+        };
+        if let Some((reason, close_reason)) =
+            over_limit.or_else(|| Some((ids::check_connect(&connect).err()?, CloseReason::Refused)))
+        {
             self.refuse_login(&connect, id.as_ref(), reason, cx);
             return Err(CloseRequest::after_flush(close_reason));
         }
@@ -279,13 +295,18 @@ impl Conn {
         self.write_frame(&frame, cx);
     }
 
-    /// Marks the connection as logged in after its CONNACK was written, and handles the frames that were parked during the login.
+    /// Marks the connection as logged in after its CONNACK was written, and handles the frames that were parked during
+    /// the login.
     pub(super) fn complete_login(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         self.stage = Stage::Open;
         self.traffic = Traffic::AFTER_LOGIN;
         match self.parked.take() {
-            Some(parked) if self.json => self.handle_parked_json(parked.bytes.get(parked.offset..).unwrap_or_default(), cx),
-            Some(parked) => self.handle_binary_frames(parked.bytes.get(parked.offset..).unwrap_or_default(), cx).map(drop),
+            Some(parked) if self.json => {
+                self.handle_parked_json(parked.bytes.get(parked.offset..).unwrap_or_default(), cx)
+            }
+            Some(parked) => {
+                self.handle_binary_frames(parked.bytes.get(parked.offset..).unwrap_or_default(), cx).map(drop)
+            }
             None => Ok(()),
         }
     }
@@ -301,7 +322,9 @@ impl Conn {
     /// Passes on parked SENDs, as far as the limits allow.
     pub(super) fn unpark(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         self.awaits_resume = false;
-        let Some(mut parked) = self.parked.take_if(|_| matches!(self.stage, Stage::Open | Stage::Ended)) else { return Ok(()) };
+        let Some(mut parked) = self.parked.take_if(|_| matches!(self.stage, Stage::Open | Stage::Ended)) else {
+            return Ok(());
+        };
         while let Some(rest) = parked.bytes.get(parked.offset..).filter(|rest| !rest.is_empty()) {
             let consumed = if self.json { self.unpark_json(rest, cx)? } else { self.unpark_frame(rest, cx)? };
             if consumed == 0 {
@@ -324,11 +347,12 @@ impl Conn {
         self.parked.get_or_insert_default().bytes.extend_from_slice(raw);
     }
 
-    /// True when a SEND of `size_bytes` bytes may be passed to a worker now. The limits for unanswered SENDs do not apply to an ended connection: it gets
-    /// no more responses, so its counts would never decrease.
+    /// True when a SEND of `size_bytes` bytes may be passed to a worker now. The limits for unanswered SENDs do not
+    /// apply to an ended connection: it gets no more responses, so its counts would never decrease.
     pub(super) fn can_send(&mut self, size_bytes: usize, cx: &ConnContext<'_>) -> bool {
         let count_fits = self.pending_sends < cx.settings.pending_sends_max;
-        let bytes_fit = size_bytes.saturating_add(self.pending_send_bytes as usize) <= cx.settings.pending_send_bytes_max as usize;
+        let bytes_fit =
+            size_bytes.saturating_add(self.pending_send_bytes as usize) <= cx.settings.pending_send_bytes_max as usize;
         if self.stage != Stage::Ended && !(count_fits && (bytes_fit || self.pending_sends == 0)) {
             return false;
         }
@@ -341,7 +365,13 @@ impl Conn {
     }
 
     /// Passes on a SEND. The caller has checked [`Conn::can_send`].
-    pub(super) fn forward_send(&mut self, send: &SendRef<'_>, id: Option<Id>, size_bytes: usize, cx: &mut ConnContext<'_>) {
+    pub(super) fn forward_send(
+        &mut self,
+        send: &SendRef<'_>,
+        id: Option<Id>,
+        size_bytes: usize,
+        cx: &mut ConnContext<'_>,
+    ) {
         let Some(message_id) = cx.ids.take() else { return };
         let body: Bytes = cx.encoder.encode(&item::Send {
             conn: self.location.conn,
@@ -384,7 +414,8 @@ impl Conn {
         append_frame(cx.out, self.is_ws, self.json, frame);
     }
 
-    /// Handles a RECVACK. If the client sends more RECVACKs than it has got RECVs, the extra ones are ignored (client.md §8.7).
+    /// Handles a RECVACK. If the client sends more RECVACKs than it has got RECVs, the extra ones are ignored
+    /// (client.md §8.7).
     pub(super) fn on_recvack(&mut self, ack: &Recvack, len: usize, cx: &mut ConnContext<'_>) {
         let Some(remaining) = self.unacked_recvs.checked_sub(1) else { return cx.metrics.recvacks_ignored.inc() };
         self.unacked_recvs = remaining;
@@ -414,7 +445,8 @@ impl Conn {
         self.registration == Registration::Registered
     }
 
-    /// Marks the connection as ended, and frees its input buffers. Parked SENDs of a logged-in client are kept, and are still passed to the workers.
+    /// Marks the connection as ended, and frees its input buffers. Parked SENDs of a logged-in client are kept, and are
+    /// still passed to the workers.
     pub(super) fn mark_ended(&mut self, close_deadline_ms: u64) {
         self.parked.take_if(|_| self.stage != Stage::Open);
         self.stage = Stage::Ended;
@@ -424,7 +456,8 @@ impl Conn {
         self.handshake_deferred = false;
     }
 
-    /// Marks the connection as kicked, to be closed at `close_deadline_ms`. After several kicks, the earliest time applies.
+    /// Marks the connection as kicked, to be closed at `close_deadline_ms`. After several kicks, the earliest time
+    /// applies.
     pub(super) fn mark_kicked(&mut self, close_deadline_ms: u64, metrics: &Metrics) {
         self.close_deadline_ms =
             if self.stage == Stage::Kicked { close_deadline_ms.min(self.close_deadline_ms) } else { close_deadline_ms };

@@ -15,8 +15,8 @@ impl Conn {
             && self.splitter.is_none()
     }
 
-    /// Shortens the deadline of a client that has sent nothing yet, because the gateway is stopping. Returns the new deadline; `None`: the client has
-    /// sent something.
+    /// Shortens the deadline of a client that has sent nothing yet, because the gateway is stopping. Returns the new
+    /// deadline; `None`: the client has sent something.
     pub(super) fn shorten_deadline(&mut self, settings: &Settings) -> Option<u64> {
         self.is_silent().then(|| {
             self.close_deadline_ms = self.accepted_ms + settings.quiesce_silence_ms;
@@ -33,8 +33,13 @@ impl Conn {
                 } else {
                     settings.handshake_timeout_ms
                 };
-                let deadline_ms = (self.last_active_ms + settings.first_bytes_timeout_ms).min(self.accepted_ms + timeout_ms);
-                if self.close_deadline_ms > 0 && self.is_silent() { deadline_ms.min(self.close_deadline_ms) } else { deadline_ms }
+                let deadline_ms =
+                    (self.last_active_ms + settings.first_bytes_timeout_ms).min(self.accepted_ms + timeout_ms);
+                if self.close_deadline_ms > 0 && self.is_silent() {
+                    deadline_ms.min(self.close_deadline_ms)
+                } else {
+                    deadline_ms
+                }
             }
             Stage::AwaitingConnack => {
                 (self.last_active_ms + settings.login_timeout_ms).min(self.accepted_ms + settings.handshake_timeout_ms)
@@ -63,7 +68,8 @@ impl Conn {
         self.stage == Stage::Open && self.last_active_ms + settings.idle_timeout_ms <= now_ms
     }
 
-    /// Handles an expired timer. Returns the time for the next timer. `is_reading`: the gateway reads from the socket, and is not behind.
+    /// Handles an expired timer. Returns the time for the next timer. `is_reading`: the gateway reads from the socket,
+    /// and is not behind.
     pub(super) fn on_timer(&mut self, is_reading: bool, cx: &mut ConnContext<'_>) -> Result<u64, CloseRequest> {
         let deadline_ms = self.due_ms(cx.settings);
         if deadline_ms > cx.now_ms {
@@ -83,13 +89,18 @@ impl Conn {
                 }))
             }
             Stage::AwaitingConnack => {
-                // Extend the deadline while a needed worker is unavailable. After the worker returns, the login gets the full timeout again.
+                // Extend the deadline while a needed worker is unavailable. After the worker returns, the login gets
+                // the full timeout again.
                 let extended_ms = match cx.shared.is_unavailable(self.bucket) {
                     true => cx.now_ms + cx.settings.first_bytes_timeout_ms,
                     false => cx.shared.last_unavailable_ms() + cx.settings.login_timeout_ms,
                 };
                 let extended_ms = extended_ms.min(self.accepted_ms + cx.settings.no_worker_timeout_ms);
-                if extended_ms > cx.now_ms { Ok(extended_ms) } else { Err(CloseRequest::immediate(CloseReason::HandshakeTimeout)) }
+                if extended_ms > cx.now_ms {
+                    Ok(extended_ms)
+                } else {
+                    Err(CloseRequest::immediate(CloseReason::HandshakeTimeout))
+                }
             }
             Stage::Open => self.on_idle(is_reading, cx),
             Stage::Kicked => Err(CloseRequest::after_flush(CloseReason::Kicked)),

@@ -1,5 +1,5 @@
-//! [`Driver`]: the interface through which a reactor does its I/O. It is implemented with io_uring ([`super::sys`]) and with epoll
-//! ([`super::epoll`]).
+//! [`Driver`]: the interface through which a reactor does its I/O. It is implemented with io_uring ([`super::sys`]) and
+//! with epoll ([`super::epoll`]).
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -72,18 +72,27 @@ pub enum DriverError {
 /// Callback that returns the socket of the request with this token; `None`: it is closed.
 pub(super) type SocketLookup<'a> = dyn Fn(u64) -> Option<BorrowedFd<'a>> + 'a;
 
-/// Makes I/O requests to the kernel. Each request is identified by a token, and completes in a later [`Driver::submit_and_wait`]. A descriptor must stay open
-/// until the last completion of its requests. An error from a method means that the driver itself has failed. Errors of sockets are reported in
-/// completions.
+/// Makes I/O requests to the kernel. Each request is identified by a token, and completes in a later
+/// [`Driver::submit_and_wait`]. A descriptor must stay open until the last completion of its requests. An error from a
+/// method means that the driver itself has failed. Errors of sockets are reported in completions.
 pub(super) trait Driver {
     /// Starts a request that accepts connections until it is cancelled or fails.
     fn accept(&mut self, listener: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
-    /// Starts a request that receives into the shared buffers until it is cancelled or fails, or until no buffer is free.
+    /// Starts a request that receives into the shared buffers until it is cancelled or fails, or until no buffer is
+    /// free.
     fn receive(&mut self, socket: BorrowedFd<'_>, token: u64) -> io::Result<()>;
 
-    /// Starts to send `bytes[from..]`. The send may be partial. After its completion, [`Driver::take_send_buffer`] with the same `slot` returns the buffer.
-    fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, offset: usize, token: u64) -> io::Result<()>;
+    /// Starts to send `bytes[from..]`. The send may be partial. After its completion, [`Driver::take_send_buffer`] with
+    /// the same `slot` returns the buffer.
+    fn send(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        slot: usize,
+        bytes: Vec<u8>,
+        offset: usize,
+        token: u64,
+    ) -> io::Result<()>;
 
     /// Returns the buffer of a send that has completed.
     fn take_send_buffer(&mut self, slot: usize) -> Vec<u8>;
@@ -94,15 +103,24 @@ pub(super) trait Driver {
     /// Notes that the request of [`Driver::arm_wakeup`] has completed.
     fn on_wakeup(&mut self);
 
-    /// Cancels the request with the token `target`. That request still gets a completion. `token` identifies the cancel request itself.
+    /// Cancels the request with the token `target`. That request still gets a completion. `token` identifies the cancel
+    /// request itself.
     fn cancel(&mut self, fd: BorrowedFd<'_>, target: u64, token: u64) -> io::Result<()>;
 
-    /// Submits the queued requests, waits for a completion or until `timeout` has passed, and appends the completions to `out`.
-    fn submit_and_wait(&mut self, timeout: Option<Duration>, sockets: &SocketLookup<'_>, out: &mut Vec<Completion>) -> io::Result<()>;
+    /// Submits the queued requests, waits for a completion or until `timeout` has passed, and appends the completions
+    /// to `out`.
+    fn submit_and_wait(
+        &mut self,
+        timeout: Option<Duration>,
+        sockets: &SocketLookup<'_>,
+        out: &mut Vec<Completion>,
+    ) -> io::Result<()>;
 
-    /// Returns the first `len` bytes of a receive buffer. `buffer` must come from a completion of the last [`Driver::submit_and_wait`].
+    /// Returns the first `len` bytes of a receive buffer. `buffer` must come from a completion of the last
+    /// [`Driver::submit_and_wait`].
     fn received_bytes(&self, buffer: u16, len: usize) -> &[u8];
 
-    /// Releases a receive buffer for reuse. `&mut self` guarantees that no slice from [`Driver::received_bytes`] still exists.
+    /// Releases a receive buffer for reuse. `&mut self` guarantees that no slice from [`Driver::received_bytes`] still
+    /// exists.
     fn recycle_buffer(&mut self, buffer: u16);
 }

@@ -1,4 +1,5 @@
-//! Chooses the driver: io_uring if it is available, otherwise epoll. After a fallback to epoll, it also reports the reason.
+//! Chooses the driver: io_uring if it is available, otherwise epoll. After a fallback to epoll, it also reports the
+//! reason.
 
 use std::fmt;
 use std::fs;
@@ -38,7 +39,8 @@ pub(super) fn select_driver<T>(
         match start(DriverKind::IoUring) {
             Ok(started) => return Ok((started, DriverSelection { kind: DriverKind::IoUring, fallback_reason })),
             Err(StartError::Driver(DriverError::Ring(source))) => {
-                let cause = source.cause(fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default().trim());
+                let cause =
+                    source.cause(fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default().trim());
                 if configured == Reactor::IoUring {
                     return Err(StartError::IoUringRequired { cause, source });
                 }
@@ -62,12 +64,14 @@ pub fn probe_driver(configured: Reactor) -> Result<(), StartError> {
 }
 
 impl StartError {
-    /// True when there was not enough locked memory for the io_uring rings. This can be temporary: another program may be about to free some.
+    /// True when there was not enough locked memory for the io_uring rings. This can be temporary: another program may
+    /// be about to free some.
     pub(super) fn is_out_of_memory(&self) -> bool {
         matches!(self, Self::Driver(DriverError::Ring(err)) if err.errno() == Some(libc::ENOMEM))
     }
 
-    /// Exit code. A restart can help when memory, descriptors or threads are short, but not when the kernel refuses io_uring.
+    /// Exit code. A restart can help when memory, descriptors or threads are short, but not when the kernel refuses
+    /// io_uring.
     pub fn exit(&self) -> Exit {
         match self {
             Self::IoUringRequired { source, .. } if source.is_permanent() => Exit::Usage,
@@ -85,23 +89,31 @@ impl RingError {
         }
     }
 
-    /// True when the error is permanent: the kernel lacks the needed io_uring features, or forbids io_uring for this process.
+    /// True when the error is permanent: the kernel lacks the needed io_uring features, or forbids io_uring for this
+    /// process.
     fn is_permanent(&self) -> bool {
         matches!(self.errno(), None | Some(libc::EPERM | libc::EACCES | libc::ENOSYS | libc::EINVAL | libc::EOPNOTSUPP))
     }
 
-    /// Cause of the error, and how to fix it. `io_uring_disabled`: value of `kernel.io_uring_disabled`, empty if it cannot be read.
+    /// Cause of the error, and how to fix it. `io_uring_disabled`: value of `kernel.io_uring_disabled`, empty if it
+    /// cannot be read.
     fn cause(&self, io_uring_disabled: &str) -> String {
         let text = match (self.errno(), io_uring_disabled) {
-            (Some(libc::EPERM | libc::EACCES), "2") => "kernel.io_uring_disabled is 2: sysctl -w kernel.io_uring_disabled=0",
+            (Some(libc::EPERM | libc::EACCES), "2") => {
+                "kernel.io_uring_disabled is 2: sysctl -w kernel.io_uring_disabled=0"
+            }
             (Some(libc::EPERM | libc::EACCES), "1") => {
-                "kernel.io_uring_disabled is 1: sysctl -w kernel.io_uring_disabled=0, or add the user to the group kernel.io_uring_group"
+                "kernel.io_uring_disabled is 1: sysctl -w kernel.io_uring_disabled=0, or add the user to the group \
+                 kernel.io_uring_group"
             }
             (Some(libc::EPERM | libc::EACCES), _) => {
-                "a seccomp profile forbids it, as Docker's standard one does: allow io_uring_setup, io_uring_enter and io_uring_register in it"
+                "a seccomp profile forbids it, as Docker's standard one does: allow io_uring_setup, io_uring_enter and \
+                 io_uring_register in it"
             }
             (Some(libc::ENOMEM), _) => "locked memory is used up: raise LimitMEMLOCK= of the unit, or ulimit -l",
-            (Some(libc::EMFILE | libc::ENFILE), _) => "too many open files: raise LimitNOFILE= of the unit, or ulimit -n",
+            (Some(libc::EMFILE | libc::ENFILE), _) => {
+                "too many open files: raise LimitNOFILE= of the unit, or ulimit -n"
+            }
             _ => "run Linux 6.0 or newer",
         };
         text.to_owned()
@@ -119,12 +131,17 @@ mod tests {
         RingError::Setup(io::Error::from_raw_os_error(errno))
     }
 
-    /// Runs `select_driver` with an io_uring setup that fails with `errno` (0: it succeeds). Returns the drivers that were tried, and the result.
+    /// Runs `select_driver` with an io_uring setup that fails with `errno` (0: it succeeds). Returns the drivers that
+    /// were tried, and the result.
     fn start(configured: Reactor, errno: i32) -> (Vec<DriverKind>, Result<DriverSelection, StartError>) {
         let tried = RefCell::new(Vec::new());
         let result = select_driver(configured, |driver_kind| {
             tried.borrow_mut().push(driver_kind);
-            if driver_kind == DriverKind::IoUring && errno != 0 { Err(DriverError::Ring(setup_error(errno)).into()) } else { Ok(()) }
+            if driver_kind == DriverKind::IoUring && errno != 0 {
+                Err(DriverError::Ring(setup_error(errno)).into())
+            } else {
+                Ok(())
+            }
         });
         (tried.into_inner(), result.map(|((), selection)| selection))
     }
@@ -140,10 +157,15 @@ mod tests {
             assert!(selection.to_string().starts_with("epoll: io_uring cannot be set up: "), "{selection}");
         }
         let (tried, selection) = start(Reactor::Epoll, libc::EPERM);
-        assert_eq!((tried, selection.unwrap().to_string()), (vec![DriverKind::Epoll], "epoll".to_owned()), "it was asked for");
+        assert_eq!(
+            (tried, selection.unwrap().to_string()),
+            (vec![DriverKind::Epoll], "epoll".to_owned()),
+            "it was asked for"
+        );
     }
 
-    /// A lack of resources gives the exit code for temporary errors, because a restart can help. A refusal by the kernel is permanent.
+    /// A lack of resources gives the exit code for temporary errors, because a restart can help. A refusal by the
+    /// kernel is permanent.
     #[test]
     fn required_io_uring_fails_with_cause_and_remedy() {
         for (errno, exit) in [

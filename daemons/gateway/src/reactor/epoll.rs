@@ -1,7 +1,9 @@
-//! Driver that uses epoll, for machines that do not allow io_uring. It emulates the requests and completions of io_uring.
+//! Driver that uses epoll, for machines that do not allow io_uring. It emulates the requests and completions of
+//! io_uring.
 //!
-//! A socket that is being read needs only its registration in the main epoll set, because all sockets share the receive buffers. Sends never block.
-//! If the send buffer of a socket is full, the socket is also registered in a second epoll set, until it is writable again.
+//! A socket that is being read needs only its registration in the main epoll set, because all sockets share the receive
+//! buffers. Sends never block. If the send buffer of a socket is full, the socket is also registered in a second epoll
+//! set, until it is writable again.
 
 use std::collections::HashMap;
 use std::io;
@@ -34,7 +36,8 @@ pub(super) struct Epoll {
     write_set: OwnedFd,
     /// Events of one wait: at most as many as there are receive buffers.
     events: Vec<Event>,
-    /// Receive memory. After each wait it is divided into equal parts, and the socket of the nth event uses the nth part.
+    /// Receive memory. After each wait it is divided into equal parts, and the socket of the nth event uses the nth
+    /// part.
     receive_memory: Box<[u8]>,
     /// Size of a part. Unit: bytes.
     chunk_bytes: usize,
@@ -65,7 +68,8 @@ impl Epoll {
         })
     }
 
-    /// Registers a descriptor in the main set until its request ends. If that fails, the request completes with the error, and the driver continues.
+    /// Registers a descriptor in the main set until its request ends. If that fails, the request completes with the
+    /// error, and the driver continues.
     fn register(&mut self, fd: BorrowedFd<'_>, token: u64) {
         if let Err(err) = epoll::add(&self.read_set, fd, EventData::new_u64(token), EventFlags::IN) {
             self.completions.push(final_completion(token, Err(err)));
@@ -88,7 +92,9 @@ impl Epoll {
         let buffer = self.receive_memory.get_mut(index * self.chunk_bytes..(index + 1) * self.chunk_bytes)?;
         match rustix::net::recv(socket, buffer, RecvFlags::DONTWAIT) {
             Ok((_, 0)) => Some(self.deregister(socket, token, Ok(0))),
-            Ok((_, len)) => Some(Completion { token, result: len_to_result(len), buffer: u16::try_from(index).ok(), more: true }),
+            Ok((_, len)) => {
+                Some(Completion { token, result: len_to_result(len), buffer: u16::try_from(index).ok(), more: true })
+            }
             Err(Errno::AGAIN | Errno::INTR) => None,
             Err(err) => Some(self.deregister(socket, token, Err(err))),
         }
@@ -101,7 +107,8 @@ impl Epoll {
         final_completion(token, result)
     }
 
-    /// Finds the full sockets that are writable again, and completes their sends with EAGAIN. The reactor then retries these sends.
+    /// Finds the full sockets that are writable again, and completes their sends with EAGAIN. The reactor then retries
+    /// these sends.
     fn complete_writable(&mut self, sockets: &SocketLookup<'_>, out: &mut Vec<Completion>) -> io::Result<()> {
         poll(&self.write_set, Some(Duration::ZERO), &mut self.events)?;
         for token in self.events.drain(..).map(|event| event.data.u64()) {
@@ -126,7 +133,14 @@ impl Driver for Epoll {
         Ok(())
     }
 
-    fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, offset: usize, token: u64) -> io::Result<()> {
+    fn send(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        slot: usize,
+        bytes: Vec<u8>,
+        offset: usize,
+        token: u64,
+    ) -> io::Result<()> {
         let rest = bytes.get(offset..).expect("the start lies inside the bytes");
         let mut result = rustix::net::send(socket, rest, SendFlags::DONTWAIT | SendFlags::NOSIGNAL);
         let would_block = result == Err(Errno::AGAIN);
@@ -145,7 +159,8 @@ impl Driver for Epoll {
         self.send_buffers.remove(&slot).expect("a send of this slot has completed")
     }
 
-    /// The eventfd is registered as edge-triggered. So each write causes an event, and the eventfd never has to be read.
+    /// The eventfd is registered as edge-triggered. So each write causes an event, and the eventfd never has to be
+    /// read.
     fn arm_wakeup(&mut self, wake_fd: BorrowedFd<'_>, token: u64) -> io::Result<()> {
         if !self.wakeup_registered {
             epoll::add(&self.read_set, wake_fd, EventData::new_u64(token), EventFlags::IN | EventFlags::ET)?;
@@ -167,7 +182,12 @@ impl Driver for Epoll {
         Ok(())
     }
 
-    fn submit_and_wait(&mut self, timeout: Option<Duration>, sockets: &SocketLookup<'_>, out: &mut Vec<Completion>) -> io::Result<()> {
+    fn submit_and_wait(
+        &mut self,
+        timeout: Option<Duration>,
+        sockets: &SocketLookup<'_>,
+        out: &mut Vec<Completion>,
+    ) -> io::Result<()> {
         let timeout = if self.completions.is_empty() { timeout } else { Some(Duration::ZERO) };
         out.append(&mut self.completions);
         poll(&self.read_set, timeout, &mut self.events)?;

@@ -1,5 +1,5 @@
-//! Event loop of a reactor. Each iteration is a *round*. It waits, handles completions, commands and timers, and then updates the I/O requests of
-//! every socket that was affected.
+//! Event loop of a reactor. Each iteration is a *round*. It waits, handles completions, commands and timers, and then
+//! updates the I/O requests of every socket that was affected.
 //!
 //! A round submits its I/O only at the end, so that all output of a connection leaves in one send.
 
@@ -30,13 +30,15 @@ use crate::messages::{CloseReason, Command, Event, Mailbox, MailboxMessage, Tran
 use wk_rpc::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 
-/// Key of the timer that resumes accepting after a backoff. It cannot collide with the key of a slot, which is below 2^56.
+/// Key of the timer that resumes accepting after a backoff. It cannot collide with the key of a slot, which is below
+/// 2^56.
 pub(super) const ACCEPT_TIMER: u64 = u64::MAX;
 
 /// Index of a reactor, and its channels to the other threads.
 pub(super) struct Wiring {
     pub(super) index: u16,
-    /// Number of reactors that hold connections. The counter in a connection id, modulo this number, is the index of the connection's reactor.
+    /// Number of reactors that hold connections. The counter in a connection id, modulo this number, is the index of
+    /// the connection's reactor.
     pub(super) reactor_count: u16,
     pub(super) mailbox: Arc<Mailbox<MailboxMessage>>,
     /// Other threads write to this eventfd to wake the reactor after they have posted to its mailbox.
@@ -57,12 +59,14 @@ pub(super) struct Reactor {
     pub(super) accepting: bool,
     /// [`Event::AcceptStopped`] still has to be sent.
     pub(super) stop_accept_pending: bool,
-    /// Pending request to stop for a reexec to a new gateway program. It is carried out after the other commands of the round.
+    /// Pending request to stop for a reexec to a new gateway program. It is carried out after the other commands of the
+    /// round.
     pub(super) freeze_request: Option<FreezeRequest>,
     /// Time when the hub must be called even if there is no new event. Unit: monotonic ms.
     hub_due_ms: Option<u64>,
     pub(super) draining: bool,
-    /// Until this time the reactor does not search for slow clients to disconnect, because the last search found none. Unit: monotonic ms.
+    /// Until this time the reactor does not search for slow clients to disconnect, because the last search found none.
+    /// Unit: monotonic ms.
     pub(super) next_evict_scan_ms: u64,
     pub(super) next_target: usize,
     pub(super) slots: Slab<Slot>,
@@ -74,11 +78,13 @@ pub(super) struct Reactor {
     pub(super) state: LoopState,
     /// Latencies from SEND to SENDACK, collected during this round.
     pub(super) sendack_latency: LocalHistogram,
-    /// Set only while requests are being cancelled for a reexec. It collects the buffer of each cancelled send, by slot.
+    /// Set only while requests are being cancelled for a reexec. It collects the buffer of each cancelled send, by
+    /// slot.
     pub(super) cancelled_sends: Option<HashMap<usize, Vec<u8>>>,
 }
 
-/// Working memory that all connections of a reactor share. It is a separate struct, so that it can be borrowed together with a slot.
+/// Working memory that all connections of a reactor share. It is a separate struct, so that it can be borrowed together
+/// with a slot.
 pub(super) struct LoopState {
     pub(super) events: Vec<Event>,
     pub(super) encoder: Encoder,
@@ -102,9 +108,15 @@ pub(super) struct LoopState {
 }
 
 impl Reactor {
-    pub(super) fn new(driver: Box<dyn Driver>, wiring: Wiring, listeners: Vec<(Transport, TcpListener)>, deps: ReactorDeps) -> Self {
+    pub(super) fn new(
+        driver: Box<dyn Driver>,
+        wiring: Wiring,
+        listeners: Vec<(Transport, TcpListener)>,
+        deps: ReactorDeps,
+    ) -> Self {
         let (now_ms, sendack_latency) = (monotonic_ms(), deps.metrics.sendack_seconds.local());
-        let listeners = listeners.into_iter().map(|(transport, socket)| Listener { transport, socket, armed: false }).collect();
+        let listeners =
+            listeners.into_iter().map(|(transport, socket)| Listener { transport, socket, armed: false }).collect();
         let state = LoopState {
             events: Vec::new(),
             encoder: Encoder::default(),
@@ -162,7 +174,9 @@ impl Reactor {
         let (mut messages, mut commands) = (Vec::new(), Vec::new());
         self.driver.arm_wakeup(self.wiring.wake_fd.as_fd(), IoOp::Wake.token())?;
         loop {
-            let can_sleep = self.wiring.mailbox.prepare_sleep() && self.state.deferred_handshakes.is_empty() && self.dirty_slots.is_empty();
+            let can_sleep = self.wiring.mailbox.prepare_sleep()
+                && self.state.deferred_handshakes.is_empty()
+                && self.dirty_slots.is_empty();
             let timeout = if can_sleep { self.time_to_next_timer() } else { Some(Duration::ZERO) };
             self.poll(timeout, &mut completions)?;
             self.wiring.mailbox.mark_awake();
@@ -194,8 +208,9 @@ impl Reactor {
         }
     }
 
-    /// Reads the clock. If the process or machine was paused, the time since the last round does not count towards the timeouts of
-    /// connections, because the gateway could not hear its clients. `timeout`: the timeout of the wait that has just ended.
+    /// Reads the clock. If the process or machine was paused, the time since the last round does not count towards the
+    /// timeouts of connections, because the gateway could not hear its clients. `timeout`: the timeout of the wait that
+    /// has just ended.
     fn begin_round(&mut self, timeout: Option<Duration>) {
         self.state.now_us = monotonic_us();
         let last_ms = std::mem::replace(&mut self.state.now_ms, self.state.now_us / 1000);
@@ -219,7 +234,8 @@ impl Reactor {
         }
     }
 
-    /// Passes the events to the hub that occurred after the round's [`Reactor::call_hub`]. The resulting commands are carried out in the next round.
+    /// Passes the events to the hub that occurred after the round's [`Reactor::call_hub`]. The resulting commands are
+    /// carried out in the next round.
     pub(super) fn flush_events(&mut self) {
         if !self.state.events.is_empty() {
             let mut commands = Vec::new();
@@ -266,14 +282,19 @@ impl Reactor {
         }
     }
 
-    pub(super) fn with_slot(&mut self, index: usize, f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>) -> bool {
+    pub(super) fn with_slot(
+        &mut self,
+        index: usize,
+        f: impl FnOnce(&mut Conn, &mut ConnContext<'_>) -> Result<(), CloseRequest>,
+    ) -> bool {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.closing.is_none()) else { return false };
         run_guarded(slot, &mut self.state, &self.deps, f);
         self.mark_dirty(index);
         true
     }
 
-    /// Marks a slot as changed, so that its I/O is updated at the end of the round. Starts to close its connection if that was requested.
+    /// Marks a slot as changed, so that its I/O is updated at the end of the round. Starts to close its connection if
+    /// that was requested.
     pub(super) fn mark_dirty(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
         if !slot.dirty {
@@ -308,7 +329,8 @@ impl Reactor {
         self.report_closed(index);
     }
 
-    /// Reports the end of a connection to the hub, as soon as all its held-back SENDs are passed on. The socket may stay open for some more seconds.
+    /// Reports the end of a connection to the hub, as soon as all its held-back SENDs are passed on. The socket may
+    /// stay open for some more seconds.
     fn report_closed(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.conn.is_registered()) else { return };
         if self.state.quiesced {
@@ -347,7 +369,8 @@ impl Reactor {
         if stall_timer_fired {
             slot.stall_timer_ms = 0;
         }
-        // A short pause can make the timer fire before the input is read. So ask the socket before a client is closed as idle.
+        // A short pause can make the timer fire before the input is read. So ask the socket before a client is closed
+        // as idle.
         let has_unread_input = slot.conn.is_idle(self.state.now_ms, &self.deps.settings)
             && rustix::io::ioctl_fionread(&slot.socket).is_ok_and(|bytes| bytes > 0);
         let is_reading = slot.receive == ReceiveState::Armed && !has_unread_input;
@@ -357,8 +380,8 @@ impl Reactor {
             next_due_ms = Some(conn.on_timer(is_reading, cx)?);
             Ok(())
         });
-        // Insert the next timer if none is pending; a pending one would fire in time. Also insert it while the timer for a stalled send is pending,
-        // because that may be the only one.
+        // Insert the next timer if none is pending; a pending one would fire in time. Also insert it while the timer
+        // for a stalled send is pending, because that may be the only one.
         let next_timer = next_due_ms.filter(|_| slot.timer_count == 0 || slot.stall_timer_ms > 0);
         if stall_timer_fired {
             self.on_stall_timer(index);
@@ -437,7 +460,8 @@ pub(super) fn run_guarded(
     }
 }
 
-/// Requests that a connection is closed. If it is already closing, the first reason is kept, but `request` can cancel the flush.
+/// Requests that a connection is closed. If it is already closing, the first reason is kept, but `request` can cancel
+/// the flush.
 pub(super) fn request_close(slot: &mut Slot, request: CloseRequest) {
     match &mut slot.closing {
         Some(closing) => closing.request.flush &= request.flush,

@@ -9,7 +9,11 @@ use crate::messages::CloseReason;
 
 impl Conn {
     /// Handles all complete frames at the front of `bytes`. Returns the number of bytes used.
-    pub(super) fn handle_binary_frames(&mut self, bytes: &[u8], cx: &mut ConnContext<'_>) -> Result<usize, CloseRequest> {
+    pub(super) fn handle_binary_frames(
+        &mut self,
+        bytes: &[u8],
+        cx: &mut ConnContext<'_>,
+    ) -> Result<usize, CloseRequest> {
         debug_assert!(cx.settings.frame_bytes_max <= FRAME_BYTES_MAX, "the decoder's limit holds");
         let mut consumed = 0;
         while let Some(rest) = bytes.get(consumed..).filter(|rest| !rest.is_empty()) {
@@ -28,7 +32,8 @@ impl Conn {
 
     fn handle_frame(&mut self, head: &FrameHead, raw: &[u8], cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         let is_send = self.stage == Stage::Open && head.kind == FrameType::Send;
-        if self.stage == Stage::AwaitingConnack || (is_send && (self.parked.is_some() || !self.can_send(raw.len(), cx))) {
+        if self.stage == Stage::AwaitingConnack || (is_send && (self.parked.is_some() || !self.can_send(raw.len(), cx)))
+        {
             self.park(raw);
             return Ok(());
         }
@@ -65,7 +70,9 @@ impl Conn {
         let split = frame::split(rest, cx.settings.frame_bytes_max).map_err(|_| CloseRequest::MALFORMED)?;
         let Some((head, total)) = split.filter(|(_, total)| self.can_send(*total, cx)) else { return Ok(0) };
         let body = head.body(rest).unwrap_or_default();
-        if let ClientFrame::Send(send) = decode_client(&head, body, self.version).map_err(|_| CloseRequest::MALFORMED)? {
+        if let ClientFrame::Send(send) =
+            decode_client(&head, body, self.version).map_err(|_| CloseRequest::MALFORMED)?
+        {
             self.forward_send(&send, None, total, cx);
         }
         Ok(total)

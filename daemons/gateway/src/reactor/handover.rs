@@ -1,8 +1,9 @@
-//! Handover of connections to a new gateway program in the same process. The reactors of the old program serialize the connections, and the reactors
-//! of the new program restore them.
+//! Handover of connections to a new gateway program in the same process. The reactors of the old program serialize the
+//! connections, and the reactors of the new program restore them.
 //!
-//! First each reactor cancels all its requests to the kernel ([`Reactors::freeze`]). It processes the bytes that it has already received; later
-//! bytes stay in the sockets. Then the reactor blocks until the program is replaced, or until the reexec is aborted.
+//! First each reactor cancels all its requests to the kernel ([`Reactors::freeze`]). It processes the bytes that it has
+//! already received; later bytes stay in the sockets. Then the reactor blocks until the program is replaced, or until
+//! the reexec is aborted.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,10 +29,11 @@ const CANCEL_POLL_TIMEOUT: Duration = Duration::from_millis(10);
 /// Request to a reactor to stop, and to serialize its connections.
 #[derive(Debug)]
 pub struct FreezeRequest {
-    /// The reactor reports here that it has stopped. The value is the size of its buffered input and output. Unit: bytes.
+    /// The reactor reports here that it has stopped. The value is the size of its buffered input and output. Unit:
+    /// bytes.
     stopped_tx: SyncSender<usize>,
-    /// Delivers a message when all reactors have stopped. No client is disconnected for the reexec before that. If the channel closes, the reexec
-    /// was aborted.
+    /// Delivers a message when all reactors have stopped. No client is disconnected for the reexec before that. If the
+    /// channel closes, the reexec was aborted.
     all_stopped_rx: Receiver<()>,
     state_tx: SyncSender<PackedConns>,
     /// Closes when the reexec is aborted and the reactor must resume.
@@ -52,7 +54,8 @@ struct PackedConns {
 pub struct FrozenReactors {
     /// Connections for the new program. Their sockets stay open across `exec`.
     pub clients: Vec<pb::ClientState>,
-    /// Number of TLS clients that were disconnected, usually because their handshake was not finished. They must reconnect.
+    /// Number of TLS clients that were disconnected, usually because their handshake was not finished. They must
+    /// reconnect.
     pub dropped_tls_conns: usize,
     /// Upper bound for the number of connection ids that this process has created.
     pub conn_ids_issued: u64,
@@ -60,8 +63,9 @@ pub struct FrozenReactors {
 }
 
 impl Reactors {
-    /// Stops the reactors and serializes all connections. The caller must first stop accepting, with [`Command::StopAccept`]. Returns `None` after a
-    /// timeout, or if the connections buffer more than [`HANDOVER_BYTES_MAX`]. In that case the reactors resume.
+    /// Stops the reactors and serializes all connections. The caller must first stop accepting, with
+    /// [`Command::StopAccept`]. Returns `None` after a timeout, or if the connections buffer more than
+    /// [`HANDOVER_BYTES_MAX`]. In that case the reactors resume.
     #[must_use]
     pub fn freeze(&self, timeout: Duration) -> Option<FrozenReactors> {
         let deadline = Instant::now() + timeout;
@@ -77,13 +81,15 @@ impl Reactors {
             thaw_guards.push(thaw_guard);
             state_rxs.push(state_rx);
         }
-        let buffered_bytes =
-            stop_channels.iter().map(|(stopped_rx, _)| stopped_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok());
+        let buffered_bytes = stop_channels
+            .iter()
+            .map(|(stopped_rx, _)| stopped_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok());
         buffered_bytes.sum::<Option<usize>>().filter(|bytes| *bytes <= HANDOVER_BYTES_MAX)?;
         // Ignore send errors: if a reactor has ended, `recv_timeout` fails below.
         stop_channels.iter().for_each(|(_, all_stopped_tx)| all_stopped_tx.send(()).unwrap_or_default());
         let deadline = Instant::now() + timeout;
-        let mut frozen = FrozenReactors { clients: Vec::new(), dropped_tls_conns: 0, conn_ids_issued: 0, _thaw_guards: thaw_guards };
+        let mut frozen =
+            FrozenReactors { clients: Vec::new(), dropped_tls_conns: 0, conn_ids_issued: 0, _thaw_guards: thaw_guards };
         for state_rx in state_rxs {
             let PackedConns { mut clients, dropped_tls_conns, conn_ids_issued } =
                 state_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()?;
@@ -121,7 +127,8 @@ pub struct RestoredConns {
 }
 
 impl ConnsHandover {
-    /// Parses the state from [`Reactors::freeze`], and distributes the connections over `reactors` reactors. `None`: the state is invalid.
+    /// Parses the state from [`Reactors::freeze`], and distributes the connections over `reactors` reactors. `None`:
+    /// the state is invalid.
     #[must_use]
     pub fn unpack(clients: Vec<pb::ClientState>, conn_ids_issued: u64, reactors: usize) -> Option<Self> {
         let mut by_reactor: Vec<Vec<DetachedConn>> = std::iter::repeat_with(Vec::new).take(reactors.max(1)).collect();
@@ -145,11 +152,15 @@ impl ConnsHandover {
         self.reactors.iter().flatten().map(|detached| detached.fd)
     }
 
-    /// Attaches the sockets. `take_socket` returns the socket for a descriptor number. Returns one value for each reactor, to be sent in [`Command::Restore`].
+    /// Attaches the sockets. `take_socket` returns the socket for a descriptor number. Returns one value for each
+    /// reactor, to be sent in [`Command::Restore`].
     pub fn attach_sockets(self, mut take_socket: impl FnMut(i32) -> Option<OwnedFd>) -> Vec<RestoredConns> {
         let conn_ids_issued = self.conn_ids_issued;
         let slots = |clients: Vec<DetachedConn>| {
-            clients.into_iter().filter_map(|detached| take_socket(detached.fd).map(|socket| detached.into_slot(socket))).collect()
+            clients
+                .into_iter()
+                .filter_map(|detached| take_socket(detached.fd).map(|socket| detached.into_slot(socket)))
+                .collect()
         };
         self.reactors.into_iter().map(slots).map(|slots| RestoredConns { slots, conn_ids_issued }).collect()
     }
@@ -171,7 +182,8 @@ impl DetachedConn {
             None => None,
         };
         let mut conn = Conn::unpack(state, location)?;
-        // For a TLS connection, `closing` is only a fallback for programs that cannot restore its session. Ignore it if the session was restored.
+        // For a TLS connection, `closing` is only a fallback for programs that cannot restore its session. Ignore it if
+        // the session was restored.
         let closing = if conn.restore_tls(session.as_ref(), &mut output) { None } else { closing };
         Some(Self { fd, conn, output, closing, is_logged_in, eof })
     }
@@ -221,7 +233,11 @@ impl Slot {
         let encrypted = conn.tls.as_ref().map(|tls| tls.pending_output()).unwrap_or_default();
         let mut output = [unsent, encrypted, out.as_slice()].concat();
         let tls = self.pack_tls_session(&mut output);
-        let stopping = CloseState { request: CloseRequest::after_flush(CloseReason::Stopping), half_closed: false, cancelled: false };
+        let stopping = CloseState {
+            request: CloseRequest::after_flush(CloseReason::Stopping),
+            half_closed: false,
+            cancelled: false,
+        };
         let close = closing.or(tls.as_ref().map(|_| stopping)).map(
             |CloseState { request: CloseRequest { reason, flush }, half_closed, cancelled: _ }| pb::EndState {
                 reason: u32::try_from(reason.index()).unwrap_or(0),
@@ -240,7 +256,8 @@ impl Slot {
         }
     }
 
-    /// True when the connection must be handed over: it is open, its output must still be flushed, or its end is not yet reported to the hub.
+    /// True when the connection must be handed over: it is open, its output must still be flushed, or its end is not
+    /// yet reported to the hub.
     fn needs_handover(&self) -> bool {
         self.closing.is_none_or(|closing| closing.request.flush) || self.conn.is_registered()
     }
@@ -248,7 +265,8 @@ impl Slot {
     /// Sets whether the socket stays open across `exec`.
     fn set_inheritable(&self, inheritable: bool) {
         // This cannot fail, because the descriptor is open.
-        rustix::io::fcntl_setfd(&self.socket, if inheritable { FdFlags::empty() } else { FdFlags::CLOEXEC }).unwrap_or_default();
+        rustix::io::fcntl_setfd(&self.socket, if inheritable { FdFlags::empty() } else { FdFlags::CLOEXEC })
+            .unwrap_or_default();
     }
 }
 
@@ -257,8 +275,11 @@ impl Reactor {
     pub(super) fn freeze(&mut self, request: &FreezeRequest) -> io::Result<()> {
         self.cancelled_sends = Some(HashMap::new());
         self.cancel_all_io()?;
-        let buffered_bytes =
-            self.slots.iter().map(|(_, slot)| slot.unsent_bytes() + slot.conn.input.len() + slot.conn.parked_bytes()).sum();
+        let buffered_bytes = self
+            .slots
+            .iter()
+            .map(|(_, slot)| slot.unsent_bytes() + slot.conn.input.len() + slot.conn.parked_bytes())
+            .sum();
         if request.stopped_tx.send(buffered_bytes).is_err() || request.all_stopped_rx.recv().is_err() {
             let cancelled_sends = self.cancelled_sends.take().unwrap_or_default();
             return self.thaw(cancelled_sends);
@@ -280,8 +301,8 @@ impl Reactor {
         self.thaw(cancelled_sends)
     }
 
-    /// Cancels all receives and sends, and waits for their completions. Bytes that arrive before then are handled as usual, including the hub's
-    /// commands for them.
+    /// Cancels all receives and sends, and waits for their completions. Bytes that arrive before then are handled as
+    /// usual, including the hub's commands for them.
     fn cancel_all_io(&mut self) -> io::Result<()> {
         for (_, slot) in &mut self.slots {
             let key = SlotKey { slot: slot.conn.location.slot, generation: slot.generation };
@@ -294,8 +315,8 @@ impl Reactor {
             }
         }
         let mut completions = Vec::new();
-        // Keep a list of the slots to wait for, instead of scanning all slots after each wait: the kernel may complete only 20 requests at a time. A
-        // slot that has stopped starts no new requests, so it can leave the list.
+        // Keep a list of the slots to wait for, instead of scanning all slots after each wait: the kernel may complete
+        // only 20 requests at a time. A slot that has stopped starts no new requests, so it can leave the list.
         let mut busy_slots: Vec<usize> = self.slots.iter().map(|(index, _)| index).collect();
         while let Some(index) = busy_slots.last() {
             if self.is_slot_stopped(*index) {
@@ -317,10 +338,13 @@ impl Reactor {
         Ok(())
     }
 
-    /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in `is_send_cancelled`.
+    /// True when all requests of a slot have completed. The rest of a cancelled send may be waiting in
+    /// `is_send_cancelled`.
     fn is_slot_stopped(&self, index: usize) -> bool {
         let is_send_cancelled = || self.cancelled_sends.as_ref().is_some_and(|sends| sends.contains_key(&index));
-        self.slots.get(index).is_none_or(|slot| slot.receive == ReceiveState::Idle && (slot.sending.is_none() || is_send_cancelled()))
+        self.slots
+            .get(index)
+            .is_none_or(|slot| slot.receive == ReceiveState::Idle && (slot.sending.is_none() || is_send_cancelled()))
     }
 
     /// Resumes after an aborted reexec: repeats the cancelled sends, and restarts the receives.

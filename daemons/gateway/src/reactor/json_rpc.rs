@@ -35,8 +35,8 @@ impl Conn {
         Ok(())
     }
 
-    /// Ends a connection whose input cannot be split into texts. The client gets an error response, unless its CONNECT is still waiting for a response:
-    /// no other output may come before that response (client.md §14.5).
+    /// Ends a connection whose input cannot be split into texts. The client gets an error response, unless its CONNECT
+    /// is still waiting for a response: no other output may come before that response (client.md §14.5).
     pub(super) fn fail_json_stream(&mut self, error: SplitError, cx: &mut ConnContext<'_>) -> CloseRequest {
         if self.stage == Stage::AwaitingConnack {
             return CloseRequest::MALFORMED;
@@ -77,13 +77,19 @@ impl Conn {
             self.traffic.received.record_packet(text.len());
         }
         match method {
-            Method::Connect(connect) if self.stage == Stage::AwaitingConnect => self.on_connect(connect, id, dialect, text.len(), cx),
+            Method::Connect(connect) if self.stage == Stage::AwaitingConnect => {
+                self.on_connect(connect, id, dialect, text.len(), cx)
+            }
             _ if self.stage == Stage::AwaitingConnect => {
-                self.write_frame_with(cx, |out| results::error(out, id.as_ref(), ErrorCode::InvalidRequest, "connect first"));
+                self.write_frame_with(cx, |out| {
+                    results::error(out, id.as_ref(), ErrorCode::InvalidRequest, "connect first")
+                });
                 Err(CloseRequest::after_flush(CloseReason::Malformed))
             }
             Method::Connect(_) => {
-                self.respond(id, cx, |out, id| results::error(out, Some(id), ErrorCode::InvalidRequest, "connected already"));
+                self.respond(id, cx, |out, id| {
+                    results::error(out, Some(id), ErrorCode::InvalidRequest, "connected already")
+                });
                 Ok(())
             }
             Method::Unknown => Ok(()),

@@ -1,4 +1,5 @@
-//! Liveness check of the reactors, which answers the supervisor's health check. If one reactor hangs, the whole gateway fails the check.
+//! Liveness check of the reactors, which answers the supervisor's health check. If one reactor hangs, the whole gateway
+//! fails the check.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,7 +33,8 @@ impl Liveness {
     pub async fn wait_alive(&self) {
         let pings: Vec<_> = self.0.iter().map(|probe| (probe, probe.ping())).collect();
         for (probe, mut rx) in pings {
-            // `is_err` means a timeout: keep waiting, unless the reactor has ended. The wait also ends if the reactor drops the request.
+            // `is_err` means a timeout: keep waiting, unless the reactor has ended. The wait also ends if the reactor
+            // drops the request.
             while timeout(END_POLL_INTERVAL, &mut rx).await.is_err() && !probe.ended.load(Ordering::Acquire) {}
         }
     }

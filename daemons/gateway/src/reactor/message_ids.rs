@@ -9,7 +9,8 @@ use wk_types::MessageId;
 #[derive(Debug)]
 pub(super) struct MessageIds {
     supply: IdAllocator,
-    /// Id for the next SEND. [`MessageIds::is_exhausted`] reserves it, so that the following [`MessageIds::take`] cannot fail.
+    /// Id for the next SEND. [`MessageIds::is_exhausted`] reserves it, so that the following [`MessageIds::take`]
+    /// cannot fail.
     reserved: Cell<Option<MessageId>>,
 }
 
@@ -23,7 +24,8 @@ impl MessageIds {
         self.reserved = Cell::new(None);
     }
 
-    /// True when no id is available, so SENDs have to wait. [`crate::messages::Command::Resume`] follows when ids are available again.
+    /// True when no id is available, so SENDs have to wait. [`crate::messages::Command::Resume`] follows when ids are
+    /// available again.
     pub(super) fn is_exhausted(&self) -> bool {
         let reserved = self.reserved.get().or_else(|| self.supply.generate());
         self.reserved.set(reserved);

@@ -97,7 +97,9 @@ impl SendProgress {
 impl Slot {
     /// Output that is not sent yet. Unit: bytes.
     pub(super) fn unsent_bytes(&self) -> usize {
-        self.out.len() + self.sending.map_or(0, |s| s.len - s.offset) + self.conn.tls.as_ref().map_or(0, |tls| tls.pending_output().len())
+        self.out.len()
+            + self.sending.map_or(0, |s| s.len - s.offset)
+            + self.conn.tls.as_ref().map_or(0, |tls| tls.pending_output().len())
     }
 
     /// Memory that is allocated for the output. Unit: bytes.
@@ -124,13 +126,15 @@ impl Slot {
         ciphertext
     }
 
-    /// Time at which the current send counts as stalled. `None`: no further output is queued behind a send, or the connection is ending.
+    /// Time at which the current send counts as stalled. `None`: no further output is queued behind a send, or the
+    /// connection is ending.
     pub(super) fn stall_deadline_ms(&self, stall_timeout_ms: u64) -> Option<u64> {
         let sending = self.sending.filter(|_| !self.out.is_empty() && self.closing.is_none())?;
         Some(sending.last_progress_ms + stall_timeout_ms)
     }
 
-    /// True when the socket may be closed: no request is in flight, and the hub needs no more events from this connection.
+    /// True when the socket may be closed: no request is in flight, and the hub needs no more events from this
+    /// connection.
     pub(super) fn can_close(&self) -> bool {
         self.receive == ReceiveState::Idle && self.sending.is_none() && !self.conn.is_registered()
     }
@@ -217,7 +221,10 @@ mod tests {
     fn partial_or_interrupted_send_skips_no_bytes() {
         let sending = SendProgress { len: 100, offset: 10, capacity: NonZeroUsize::MIN, last_progress_ms: 5 };
         assert_eq!(sending.on_result(90, 7), SendOutcome::Done);
-        assert_eq!(sending.on_result(30, 7), SendOutcome::Partial(SendProgress { offset: 40, last_progress_ms: 7, ..sending }));
+        assert_eq!(
+            sending.on_result(30, 7),
+            SendOutcome::Partial(SendProgress { offset: 40, last_progress_ms: 7, ..sending })
+        );
         for transient in [libc::EINTR, libc::EAGAIN, libc::ECANCELED] {
             assert_eq!(sending.on_result(-transient, 7), SendOutcome::Partial(sending), "nothing was sent");
         }

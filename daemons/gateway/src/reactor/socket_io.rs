@@ -1,4 +1,5 @@
-//! Socket I/O of a reactor: handles completed receives and sends, and submits new ones at the end of each round of the loop.
+//! Socket I/O of a reactor: handles completed receives and sends, and submits new ones at the end of each round of the
+//! loop.
 
 use std::io;
 use std::num::NonZeroUsize;
@@ -10,8 +11,8 @@ use super::event_loop::{Reactor, request_close, run_guarded};
 use super::slot::{CloseState, IoOp, ReceiveState, SendOutcome, SendProgress, Slot, SlotKey};
 use super::sys::Completion;
 use crate::limits::{
-    HANDSHAKES_PER_ROUND, INPUT_EVICT_THRESHOLD_BYTES, INPUT_TOTAL_BYTES_MAX, OUTPUT_EVICT_GRACE_MS, OUTPUT_EVICT_RETRY_MS,
-    OUTPUT_EVICT_THRESHOLD_BYTES,
+    HANDSHAKES_PER_ROUND, INPUT_EVICT_THRESHOLD_BYTES, INPUT_TOTAL_BYTES_MAX, OUTPUT_EVICT_GRACE_MS,
+    OUTPUT_EVICT_RETRY_MS, OUTPUT_EVICT_THRESHOLD_BYTES,
 };
 use crate::messages::CloseReason;
 
@@ -100,7 +101,8 @@ impl Reactor {
         Ok(())
     }
 
-    /// Starts or cancels the sends and receives of a slot, as its connection needs. Removes the slot when the connection has ended.
+    /// Starts or cancels the sends and receives of a slot, as its connection needs. Removes the slot when the
+    /// connection has ended.
     fn update_slot_io(&mut self, index: usize) -> io::Result<()> {
         self.enforce_output_limits(index);
         self.enforce_input_limit(index);
@@ -116,9 +118,10 @@ impl Reactor {
             if slot.unsent_bytes() > 0 {
                 return self.adjust_receive(index, key);
             }
-            // Closing a socket with unread input would reset the connection and lose the last bytes. So half-close it first, then discard input up to
-            // the end of the stream.
-            let half_closed = !slot.eof && socket2::SockRef::from(&slot.socket).shutdown(std::net::Shutdown::Write).is_ok();
+            // Closing a socket with unread input would reset the connection and lose the last bytes. So half-close it
+            // first, then discard input up to the end of the stream.
+            let half_closed =
+                !slot.eof && socket2::SockRef::from(&slot.socket).shutdown(std::net::Shutdown::Write).is_ok();
             closing.half_closed = half_closed;
             closing.request.flush = half_closed;
             slot.conn.close_deadline_ms = self.state.now_ms + self.deps.settings.linger_ms;
@@ -153,7 +156,8 @@ impl Reactor {
         let Some(slot) = self.slots.get_mut(index) else { return };
         let (settings, budget) = (&self.deps.settings, &self.deps.shared.output_budget);
         // If the connection is closed without a flush, its memory is freed in this round, so do not count it.
-        let reserved = if slot.closing.is_some_and(|closing| !closing.request.flush) { 0 } else { slot.output_capacity() };
+        let reserved =
+            if slot.closing.is_some_and(|closing| !closing.request.flush) { 0 } else { slot.output_capacity() };
         if reserved > slot.accounted_output_bytes {
             budget.add(reserved - slot.accounted_output_bytes);
         } else {
@@ -171,9 +175,9 @@ impl Reactor {
         }
     }
 
-    /// Closes connections until the total output is within its limit, starting with the client that has not read for longest. Clients that are still
-    /// reading are closed only above twice the limit. Their output will be sent soon, and the clients that cause the problem may belong to another
-    /// reactor.
+    /// Closes connections until the total output is within its limit, starting with the client that has not read for
+    /// longest. Clients that are still reading are closed only above twice the limit. Their output will be sent soon,
+    /// and the clients that cause the problem may belong to another reactor.
     fn evict_slow_readers(&mut self, index: usize) {
         let (now_ms, max) = (self.state.now_ms, self.deps.settings.output_total_bytes_max);
         let shared = Arc::clone(&self.deps.shared);
@@ -200,8 +204,8 @@ impl Reactor {
         }
     }
 
-    /// Updates the count of buffered input in the process. If it exceeds the limit, closes connections with much buffered input, starting with the
-    /// one that has been idle for longest.
+    /// Updates the count of buffered input in the process. If it exceeds the limit, closes connections with much
+    /// buffered input, starting with the one that has been idle for longest.
     fn enforce_input_limit(&mut self, index: usize) {
         let Some(slot) = self.slots.get_mut(index) else { return };
         let (buffered, budget) = (slot.conn.buffered_input_bytes(), &self.deps.shared.input_budget);
@@ -231,7 +235,8 @@ impl Reactor {
     /// Returns the slots of the open connections for which `since_ms` returns a time, earliest time first.
     fn slots_by_idle_time(&self, since_ms: impl Fn(&Slot) -> Option<u64>) -> Vec<usize> {
         let open = self.slots.iter().filter(|(_, slot)| slot.closing.is_none());
-        let mut candidates: Vec<(u64, usize)> = open.filter_map(|(index, slot)| Some((since_ms(slot)?, index))).collect();
+        let mut candidates: Vec<(u64, usize)> =
+            open.filter_map(|(index, slot)| Some((since_ms(slot)?, index))).collect();
         candidates.sort_unstable();
         candidates.into_iter().map(|(_, index)| index).collect()
     }
@@ -255,13 +260,14 @@ impl Reactor {
             return Ok(());
         };
         let capacity = NonZeroUsize::new(bytes.capacity()).unwrap_or(NonZeroUsize::MIN);
-        slot.sending = Some(SendProgress { len: bytes.len(), offset: 0, capacity, last_progress_ms: self.state.now_ms });
+        slot.sending =
+            Some(SendProgress { len: bytes.len(), offset: 0, capacity, last_progress_ms: self.state.now_ms });
         self.deps.metrics.socket_sends.inc();
         self.driver.send(slot.socket.as_fd(), index, bytes, 0, IoOp::Send(key).token())
     }
 
-    /// Starts a timer that detects a client that has stopped reading. Used when output is queued behind a send in flight. A slot has at most one such
-    /// timer.
+    /// Starts a timer that detects a client that has stopped reading. Used when output is queued behind a send in
+    /// flight. A slot has at most one such timer.
     fn arm_stall_timer(&mut self, index: usize) {
         let stall_timeout_ms = self.deps.settings.stall_timeout_ms;
         let Some(slot) = self.slots.get_mut(index).filter(|s| s.stall_timer_ms == 0) else { return };
@@ -275,7 +281,9 @@ impl Reactor {
     pub(super) fn on_stall_timer(&mut self, index: usize) {
         let (now_ms, stall_timeout_ms) = (self.state.now_ms, self.deps.settings.stall_timeout_ms);
         match self.slots.get(index).and_then(|slot| slot.stall_deadline_ms(stall_timeout_ms)) {
-            Some(due_ms) if due_ms <= now_ms => self.close_conn(index, CloseRequest::immediate(CloseReason::OutputStalled)),
+            Some(due_ms) if due_ms <= now_ms => {
+                self.close_conn(index, CloseRequest::immediate(CloseReason::OutputStalled))
+            }
             Some(_) => self.arm_stall_timer(index),
             None => {}
         }
@@ -315,8 +323,8 @@ impl Reactor {
     }
 }
 
-/// Handles the end of the client's stream. Pending output is still sent, within a time limit. Then the socket is closed at once, because no more
-/// input can arrive.
+/// Handles the end of the client's stream. Pending output is still sent, within a time limit. Then the socket is closed
+/// at once, because no more input can arrive.
 fn on_eof(slot: &mut Slot) {
     slot.eof = true;
     let has_unsent_output = match slot.closing {

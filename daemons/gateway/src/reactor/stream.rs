@@ -1,5 +1,5 @@
-//! Turns the bytes of a socket into the byte stream of the client protocol. Handles the PROXY header, TLS, the HTTP upgrade and WebSocket frames, and
-//! detects whether the client uses the binary protocol or JSON-RPC.
+//! Turns the bytes of a socket into the byte stream of the client protocol. Handles the PROXY header, TLS, the HTTP
+//! upgrade and WebSocket frames, and detects whether the client uses the binary protocol or JSON-RPC.
 
 use wk_wire::detect::{Detect, Options, ProxyMode, detect};
 use wk_wire::jsonrpc::{ErrorCode, SplitError, Splitter, results};
@@ -34,7 +34,8 @@ impl Conn {
         if self.transport.has_tls() { self.on_tls_bytes(bytes, cx) } else { self.on_plaintext(bytes, cx) }
     }
 
-    /// Handles bytes of TLS records. Handshake steps are expensive, so a reactor does only a few in each round and postpones the rest.
+    /// Handles bytes of TLS records. Handshake steps are expensive, so a reactor does only a few in each round and
+    /// postpones the rest.
     pub(super) fn on_tls_bytes(&mut self, bytes: &[u8], cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         if bytes.is_empty() && !self.handshake_deferred {
             return Ok(());
@@ -64,8 +65,9 @@ impl Conn {
         result
     }
 
-    /// Starts the TLS session when the first record is complete. Until then, the connection can still be handed over to a new gateway program, which
-    /// is impossible during a handshake. So no session is started while a reexec is being prepared.
+    /// Starts the TLS session when the first record is complete. Until then, the connection can still be handed over to
+    /// a new gateway program, which is impossible during a handshake. So no session is started while a reexec is being
+    /// prepared.
     fn begin_tls_session(&mut self, bytes: &[u8], cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         let input = self.take_input_with(bytes);
         self.last_active_ms = cx.now_ms;
@@ -83,7 +85,8 @@ impl Conn {
     /// Resumes work that had to wait: held-back SENDs, and a TLS handshake that was delayed by a reexec.
     pub(super) fn resume(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         self.unpark(cx)?;
-        let awaits_handshake = self.transport.has_tls() && self.tls.is_none() && matches!(self.stage, Stage::Upgrade | Stage::Detect);
+        let awaits_handshake =
+            self.transport.has_tls() && self.tls.is_none() && matches!(self.stage, Stage::Upgrade | Stage::Detect);
         if awaits_handshake && !self.input.is_empty() { self.begin_tls_session(&[], cx) } else { Ok(()) }
     }
 
@@ -175,9 +178,11 @@ impl Conn {
         result
     }
 
-    /// Handles one result of the WebSocket decoder. Returns false when the input is used up or the connection has ended.
+    /// Handles one result of the WebSocket decoder. Returns false when the input is used up or the connection has
+    /// ended.
     fn on_ws_piece(&mut self, piece: &Piece, payload: &[u8], cx: &mut ConnContext<'_>) -> Result<bool, CloseRequest> {
-        // A PONG that answers the gateway's PING does not count as activity. Other PONGs do, because some clients send them as a keep-alive.
+        // A PONG that answers the gateway's PING does not count as activity. Other PONGs do, because some clients send
+        // them as a keep-alive.
         let is_ping_reply = *piece == Piece::Pong && payload.is_empty() && std::mem::take(&mut self.awaits_pong);
         if *piece != Piece::NeedMore && !is_ping_reply {
             self.last_active_ms = cx.now_ms;
@@ -252,7 +257,8 @@ impl Conn {
         Ok(skipped + consumed)
     }
 
-    /// Handles a complete WebSocket message with JSON-RPC texts. At the first incomplete or invalid text, it sends an error and skips the rest.
+    /// Handles a complete WebSocket message with JSON-RPC texts. At the first incomplete or invalid text, it sends an
+    /// error and skips the rest.
     fn on_json_message(&mut self, cx: &mut ConnContext<'_>) -> Result<(), CloseRequest> {
         let input = std::mem::take(&mut self.input);
         let mut splitter = Splitter::new(JSON_BYTES_MAX);
@@ -268,10 +274,15 @@ impl Conn {
             }
         }
         if self.stage == Stage::AwaitingConnack {
-            // The CONNECT is still waiting for its response, and no other output may come before that response (client.md §14.5).
+            // The CONNECT is still waiting for its response, and no other output may come before that response
+            // (client.md §14.5).
             return Err(CloseRequest::MALFORMED);
         }
         self.write_frame_with(cx, |out| results::error(out, None, ErrorCode::Parse, "parse error"));
-        if self.stage == Stage::AwaitingConnect { Err(CloseRequest::after_flush(CloseReason::Malformed)) } else { Ok(()) }
+        if self.stage == Stage::AwaitingConnect {
+            Err(CloseRequest::after_flush(CloseReason::Malformed))
+        } else {
+            Ok(())
+        }
     }
 }

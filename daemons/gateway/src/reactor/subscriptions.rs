@@ -1,4 +1,5 @@
-//! SUB and UNSUB of a client (client.md §6.8), and the EVENT that subscribes it to updates of edited messages (client.md §6.9).
+//! SUB and UNSUB of a client (client.md §6.8), and the EVENT that subscribes it to updates of edited messages
+//! (client.md §6.9).
 
 use wk_types::channel::EDITS_CHANNEL;
 use wk_types::{ChannelType, Reason};
@@ -11,7 +12,8 @@ use crate::messages::{Event, SubEvent};
 use crate::responses::suback;
 
 impl Conn {
-    /// Passes a SUB of a data channel to the hub, which sends it to the push worker. Refuses SUBs of other channel types.
+    /// Passes a SUB of a data channel to the hub, which sends it to the push worker. Refuses SUBs of other channel
+    /// types.
     pub(super) fn on_sub(&mut self, mut sub: Sub, id: Option<Id>, cx: &mut ConnContext<'_>) {
         // COMPAT: the channel id may end with `?` and parameters, as in a URL. They are ignored.
         sub.channel_id.truncate(sub.channel_id.find('?').unwrap_or(sub.channel_id.len()));
@@ -29,7 +31,8 @@ impl Conn {
         self.write_frame(&frame, cx);
     }
 
-    /// Handles an EVENT from the client. The type `message_updates.enable` subscribes it to updates of edited messages. Other types are ignored.
+    /// Handles an EVENT from the client. The type `message_updates.enable` subscribes it to updates of edited messages.
+    /// Other types are ignored.
     pub(super) fn on_client_event(&mut self, kind: &str, cx: &mut ConnContext<'_>) {
         let supports_events = self.json || self.version.has_event();
         if kind != "message_updates.enable" || !supports_events || self.pending_subs >= PENDING_SUBS_MAX {

@@ -1,10 +1,15 @@
-//! The only `unsafe` code of the gateway: io_uring submission and the provided-buffer ring, behind a memory-safe interface.
+//! The only `unsafe` code of the gateway: io_uring submission and the provided-buffer ring, behind a memory-safe
+//! interface.
 //!
-//! This module owns all memory that the kernel reads or writes. Receive buffers, bytes being sent and the eight bytes of the wake-up read belong to
-//! [`Uring`] from submission to completion. Descriptors are borrowed only for the call. The caller keeps them open until their last request has
-//! completed. If it closed one earlier, the request would fail, but there would be no memory error.
+//! This module owns all memory that the kernel reads or writes. Receive buffers, bytes being sent and the eight bytes
+//! of the wake-up read belong to [`Uring`] from submission to completion. Descriptors are borrowed only for the call.
+//! The caller keeps them open until their last request has completed. If it closed one earlier, the request would fail,
+//! but there would be no memory error.
 
-#![expect(unsafe_code, reason = "the kernel reads and writes memory behind the compiler's back; see the head of this file")]
+#![expect(
+    unsafe_code,
+    reason = "the kernel reads and writes memory behind the compiler's back; see the head of this file"
+)]
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::io;
@@ -20,13 +25,16 @@ use super::driver::{Driver, DriverOptions, SocketLookup};
 
 /// Id of the group of provided buffers. Each ring has only one group.
 const BUFFER_GROUP: u16 = 0;
-/// The kernel requires that a buffer ring begins at a page. This is the largest page size of arm64, so it fits every kernel. Unit: bytes.
+/// The kernel requires that a buffer ring begins at a page. This is the largest page size of arm64, so it fits every
+/// kernel. Unit: bytes.
 const PAGE_BYTES: usize = 64 << 10;
-/// Alignment of the receive buffers. It is the allocator's default. With a larger alignment, the standard library would zero the memory itself, and
-/// so touch all 4 MiB at each start. With this one, pages are mapped only when data arrives.
+/// Alignment of the receive buffers. It is the allocator's default. With a larger alignment, the standard library would
+/// zero the memory itself, and so touch all 4 MiB at each start. With this one, pages are mapped only when data
+/// arrives.
 const DATA_ALIGN: usize = 16;
 
-/// Maximum number of retries when the submission queue is full and the kernel reports a temporary error. After that, the driver fails.
+/// Maximum number of retries when the submission queue is full and the kernel reports a temporary error. After that,
+/// the driver fails.
 const PUSH_TRIES_MAX: u32 = 10_000;
 
 /// The ring could not be created.
@@ -65,7 +73,8 @@ impl Completion {
         if self.result < 0 {
             return Err(io::Error::from_raw_os_error(-self.result));
         }
-        // SAFETY: the result of an accept is a new descriptor of this process. This completion is its only owner, and is consumed here.
+        // SAFETY: the result of an accept is a new descriptor of this process. This completion is its only owner, and
+        // is consumed here.
         Ok(unsafe { OwnedFd::from_raw_fd(self.result) })
     }
 }
@@ -77,7 +86,8 @@ pub(super) struct Uring {
     /// Bytes being sent, by slot. A slot has at most one send in flight.
     send_buffers: Vec<Option<Vec<u8>>>,
     sends_in_flight: usize,
-    /// Completions that were removed from the ring early, to make room for a request. The next [`Driver::submit_and_wait`] returns them.
+    /// Completions that were removed from the ring early, to make room for a request. The next
+    /// [`Driver::submit_and_wait`] returns them.
     early_completions: Vec<Completion>,
     /// Memory for the wake-up read. The kernel may write to it while `wake_armed` is true.
     wake_buf: Box<[u8; 8]>,
@@ -110,12 +120,14 @@ impl Uring {
         })
     }
 
-    /// Queues a request. If the queue is full, its entries are submitted first. A temporary error is retried up to [`PUSH_TRIES_MAX`] times.
+    /// Queues a request. If the queue is full, its entries are submitted first. A temporary error is retried up to
+    /// [`PUSH_TRIES_MAX`] times.
     fn push(&mut self, entry: squeue::Entry, token: u64) -> io::Result<()> {
         let entry = entry.user_data(token);
         let mut tries = 0;
         loop {
-            // SAFETY: every pointer inside `entry` is to memory that `self` owns and keeps until the request has completed, or is null.
+            // SAFETY: every pointer inside `entry` is to memory that `self` owns and keeps until the request has
+            // completed, or is null.
             let pushed = unsafe { self.ring.submission().push(&entry) };
             if pushed.is_ok() {
                 return Ok(());
@@ -145,20 +157,29 @@ impl Driver for Uring {
         self.push(opcode::RecvMulti::new(Fd(socket.as_raw_fd()), BUFFER_GROUP).build(), token)
     }
 
-    fn send(&mut self, socket: BorrowedFd<'_>, slot: usize, bytes: Vec<u8>, offset: usize, token: u64) -> io::Result<()> {
+    fn send(
+        &mut self,
+        socket: BorrowedFd<'_>,
+        slot: usize,
+        bytes: Vec<u8>,
+        offset: usize,
+        token: u64,
+    ) -> io::Result<()> {
         if self.send_buffers.len() <= slot {
             self.send_buffers.resize_with(slot + 1, || None);
         }
         let stored = self.send_buffers.get_mut(slot).expect("the vector was grown to hold the slot");
         assert!(stored.is_none(), "one send per slot at a time");
-        // Moving the vector does not move its heap memory. That memory is not touched until `take_send_buffer` returns the vector.
+        // Moving the vector does not move its heap memory. That memory is not touched until `take_send_buffer` returns
+        // the vector.
         let rest = stored.insert(bytes).get(offset..).expect("the start lies inside the bytes");
         let len = u32::try_from(rest.len()).unwrap_or(u32::MAX);
         let entry = opcode::Send::new(Fd(socket.as_raw_fd()), rest.as_ptr(), len).flags(libc::MSG_NOSIGNAL).build();
         self.sends_in_flight += 1;
         let pushed = self.push(entry, token);
         if pushed.is_err() {
-            // The kernel never got the request, so no completion will come. Remove the buffer, or the slot would stay occupied.
+            // The kernel never got the request, so no completion will come. Remove the buffer, or the slot would stay
+            // occupied.
             drop(self.take_send_buffer(slot));
         }
         pushed
@@ -183,13 +204,20 @@ impl Driver for Uring {
 
     fn cancel(&mut self, _fd: BorrowedFd<'_>, target: u64, token: u64) -> io::Result<()> {
         // A successful cancel request needs no completion of its own, because the cancelled request gets one.
-        let entry = opcode::AsyncCancel2::new(CancelBuilder::user_data(target)).build().flags(squeue::Flags::SKIP_SUCCESS);
+        let entry =
+            opcode::AsyncCancel2::new(CancelBuilder::user_data(target)).build().flags(squeue::Flags::SKIP_SUCCESS);
         self.push(entry, token)
     }
 
-    fn submit_and_wait(&mut self, timeout: Option<Duration>, _sockets: &SocketLookup<'_>, out: &mut Vec<Completion>) -> io::Result<()> {
+    fn submit_and_wait(
+        &mut self,
+        timeout: Option<Duration>,
+        _sockets: &SocketLookup<'_>,
+        out: &mut Vec<Completion>,
+    ) -> io::Result<()> {
         let timeout = if self.early_completions.is_empty() { timeout } else { Some(Duration::ZERO) };
-        // Always wait for at least one completion, because only then does the kernel run deferred work. With a zero timeout, the call does not block.
+        // Always wait for at least one completion, because only then does the kernel run deferred work. With a zero
+        // timeout, the call does not block.
         let result = match timeout {
             Some(time) => {
                 let time = Timespec::from(time);
@@ -216,7 +244,8 @@ impl Driver for Uring {
     }
 }
 
-/// True for temporary errors: a signal (EINTR), a full completion queue (EBUSY), or a lack of memory for requests (EAGAIN).
+/// True for temporary errors: a signal (EINTR), a full completion queue (EBUSY), or a lack of memory for requests
+/// (EAGAIN).
 fn is_transient(err: &io::Error) -> bool {
     matches!(err.raw_os_error(), Some(libc::EINTR | libc::EBUSY | libc::EAGAIN))
 }
@@ -242,15 +271,16 @@ impl Drop for Uring {
         }
         if let Some(buffers) = self.buffers.take() {
             match self.ring.submitter().unregister_buf_ring(BUFFER_GROUP) {
-                // Requests that hold a buffer can still write to it until the kernel has torn the ring down, which happens later. So leak the memory.
+                // Requests that hold a buffer can still write to it until the kernel has torn the ring down, which
+                // happens later. So leak the memory.
                 Ok(()) | Err(_) => std::mem::forget(buffers),
             }
         }
     }
 }
 
-/// Creates a ring with the best flags that this kernel supports. With deferred task run, the kernel processes completions only when this thread asks
-/// for them.
+/// Creates a ring with the best flags that this kernel supports. With deferred task run, the kernel processes
+/// completions only when this thread asks for them.
 fn build_ring(options: DriverOptions) -> Result<IoUring, RingError> {
     let mut builder = IoUring::builder();
     builder.setup_cqsize(options.completions).setup_submit_all().setup_single_issuer();
@@ -258,14 +288,18 @@ fn build_ring(options: DriverOptions) -> Result<IoUring, RingError> {
     match best {
         Err(err) if err.raw_os_error() == Some(libc::EINVAL) => {
             tracing::warn!("kernel without deferred task run: cooperative task run is used");
-            IoUring::builder().setup_cqsize(options.completions).setup_coop_taskrun().build(options.entries).map_err(RingError::Setup)
+            IoUring::builder()
+                .setup_cqsize(options.completions)
+                .setup_coop_taskrun()
+                .build(options.entries)
+                .map_err(RingError::Setup)
         }
         other => other.map_err(RingError::Setup),
     }
 }
 
-/// Checks that the kernel supports all needed operations. Multishot receive cannot be probed. So zero-copy send is probed instead: both were added in
-/// Linux 6.0.
+/// Checks that the kernel supports all needed operations. Multishot receive cannot be probed. So zero-copy send is
+/// probed instead: both were added in Linux 6.0.
 fn check_operations(ring: &IoUring) -> Result<(), RingError> {
     let mut probe = Probe::new();
     ring.submitter().register_probe(&mut probe).map_err(RingError::Probe)?;
@@ -303,7 +337,8 @@ impl BufferRing {
             this.provide(buffer);
         }
         let address = u64::try_from(entries.as_ptr().addr()).expect("addresses have at most 64 bits");
-        // SAFETY: the entries are zeroed, page aligned, long enough, and live as long as the ring (they are never freed while it exists).
+        // SAFETY: the entries are zeroed, page aligned, long enough, and live as long as the ring (they are never freed
+        // while it exists).
         let registered = unsafe { ring.submitter().register_buf_ring_with_flags(address, count, BUFFER_GROUP, 0) };
         registered.map_err(RingError::Buffers)?;
         Ok(this)
@@ -315,7 +350,8 @@ impl BufferRing {
     }
 
     fn data_layout(count: u16, bytes: usize) -> Layout {
-        Layout::from_size_align(usize::from(count) * bytes, DATA_ALIGN).expect("the buffers are far below the address space")
+        Layout::from_size_align(usize::from(count) * bytes, DATA_ALIGN)
+            .expect("the buffers are far below the address space")
     }
 
     /// Start of a buffer.
@@ -327,8 +363,9 @@ impl BufferRing {
 
     fn filled(&self, buffer: u16, len: usize) -> &[u8] {
         let start = self.buffer_ptr(buffer);
-        // SAFETY: the kernel does not write to the buffer between its completion and `provide`, which needs `&mut self`. The length is capped at the
-        // size of the buffer. The memory was zeroed at the start, so every byte is initialised.
+        // SAFETY: the kernel does not write to the buffer between its completion and `provide`, which needs
+        // `&mut self`. The length is capped at the size of the buffer. The memory was zeroed at the start, so every
+        // byte is initialised.
         unsafe { std::slice::from_raw_parts(start.as_ptr(), len.min(self.buffer_bytes)) }
     }
 

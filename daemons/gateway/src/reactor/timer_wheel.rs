@@ -1,11 +1,13 @@
 //! Timing wheel: returns keys when they are due, in ticks of [`TIMER_TICK`].
 //!
-//! It does not read a clock: the caller passes the time. Timers cannot be cancelled or moved. When a key expires, its connection checks its real
-//! deadline, and inserts the key again if that deadline is later. So activity on a connection causes no work in the wheel.
+//! It does not read a clock: the caller passes the time. Timers cannot be cancelled or moved. When a key expires, its
+//! connection checks its real deadline, and inserts the key again if that deadline is later. So activity on a
+//! connection causes no work in the wheel.
 
 use crate::limits::TIMER_TICK;
 
-/// Number of slots, one per tick. A key that is due more than `SLOTS` ticks ahead stays in its slot for several revolutions.
+/// Number of slots, one per tick. A key that is due more than `SLOTS` ticks ahead stays in its slot for several
+/// revolutions.
 const SLOTS: usize = 512;
 
 #[derive(Debug)]
@@ -114,7 +116,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_key_expires_once_within_a_tick(deadlines in prop::collection::vec(0u64..200_000, 1..100), steps in prop::collection::vec(1u64..5_000, 1..200)) {
+        fn every_key_expires_once_within_a_tick(deadlines in prop::collection::vec(0u64..200_000, 1..100),
+            steps in prop::collection::vec(1u64..5_000, 1..200)) {
             let mut wheel = TimerWheel::new(0);
             for (key, due) in deadlines.iter().enumerate() {
                 wheel.insert(*due, key as u64);
@@ -136,7 +139,8 @@ mod tests {
             for (key, due) in deadlines.iter().enumerate() {
                 let (before, fired_at) = fired[&(key as u64)];
                 prop_assert!(fired_at >= *due, "early");
-                prop_assert!(before < due + 2 * tick_ms(), "late: due {} seen between {} and {}", due, before, fired_at);
+                prop_assert!(before < due + 2 * tick_ms(), "late: due {} seen between {} and {}", due, before,
+                    fired_at);
             }
             prop_assert!(wheel.is_empty());
         }

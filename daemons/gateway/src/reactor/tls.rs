@@ -1,15 +1,18 @@
 //! TLS of one connection, without I/O: decrypts received bytes and encrypts output.
 //!
-//! An idle connection has no buffers. Received bytes are decrypted in a buffer that all connections of the reactor share. Only an incomplete
-//! record is kept.
+//! An idle connection has no buffers. Received bytes are decrypted in a buffer that all connections of the reactor
+//! share. Only an incomplete record is kept.
 //!
-//! rustls handles a session until the first reexec to a new gateway program in this process. After that, [`RecordLayer`] handles it.
+//! rustls handles a session until the first reexec to a new gateway program in this process. After that,
+//! [`RecordLayer`] handles it.
 
 use std::sync::Arc;
 
 use rustls::ServerConfig;
 use rustls::server::UnbufferedServerConnection;
-use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, InsufficientSizeError, UnbufferedStatus, WriteTraffic};
+use rustls::unbuffered::{
+    ConnectionState, EncodeError, EncryptError, InsufficientSizeError, UnbufferedStatus, WriteTraffic,
+};
 
 use super::conn::CloseRequest;
 use super::tls_record::{RECORD_BYTES_MAX, RecordLayer};
@@ -31,7 +34,8 @@ pub struct TlsConfigs {
 }
 
 impl TlsConfigs {
-    /// Uses one certificate for all listeners. The WebSocket listener offers `http/1.1` by ALPN, because browsers request it.
+    /// Uses one certificate for all listeners. The WebSocket listener offers `http/1.1` by ALPN, because browsers
+    /// request it.
     pub fn new(certificates: &wk_tls::Certificates) -> Self {
         let config = |protocols: &[&str]| {
             let mut config = Arc::unwrap_or_clone(certificates.server_config(protocols));
@@ -43,12 +47,14 @@ impl TlsConfigs {
     }
 }
 
-/// True when enough bytes have arrived to start a session: either a complete handshake record, or bytes that cannot be one, which the session then
-/// rejects.
+/// True when enough bytes have arrived to start a session: either a complete handshake record, or bytes that cannot be
+/// one, which the session then rejects.
 pub(super) fn has_first_record(input: &[u8]) -> bool {
     match *input {
         [] => false,
-        [HANDSHAKE, _, _, high, low, ref rest @ ..] => rest.len() >= usize::from(u16::from_be_bytes([high, low])).min(RECORD_BYTES_MAX),
+        [HANDSHAKE, _, _, high, low, ref rest @ ..] => {
+            rest.len() >= usize::from(u16::from_be_bytes([high, low])).min(RECORD_BYTES_MAX)
+        }
         [kind, ..] => kind != HANDSHAKE,
     }
 }
@@ -76,17 +82,33 @@ enum Session {
 
 impl std::fmt::Debug for Tls {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Tls").field("established", &self.established).field("input", &self.input.len()).finish_non_exhaustive()
+        f.debug_struct("Tls")
+            .field("established", &self.established)
+            .field("input", &self.input.len())
+            .finish_non_exhaustive()
     }
 }
 
 impl Tls {
     /// Creates the state for a new TLS session.
-    pub(super) fn new(tls_configs: Option<&TlsConfigs>, transport: Transport, handshake: HandshakeGuard) -> Result<Self, CloseRequest> {
+    pub(super) fn new(
+        tls_configs: Option<&TlsConfigs>,
+        transport: Transport,
+        handshake: HandshakeGuard,
+    ) -> Result<Self, CloseRequest> {
         let config = tls_configs.map(|tls_configs| if transport.is_ws() { &tls_configs.ws } else { &tls_configs.tcp });
-        let session = config.and_then(|config| UnbufferedServerConnection::new(Arc::clone(config)).ok()).ok_or(CloseRequest::TLS)?;
+        let session = config
+            .and_then(|config| UnbufferedServerConnection::new(Arc::clone(config)).ok())
+            .ok_or(CloseRequest::TLS)?;
         let session = Session::Rustls(Box::new(session));
-        Ok(Self { session, input: Vec::new(), output: Vec::new(), established: false, handshake: Some(handshake), close_pending: false })
+        Ok(Self {
+            session,
+            input: Vec::new(),
+            output: Vec::new(),
+            established: false,
+            handshake: Some(handshake),
+            close_pending: false,
+        })
     }
 
     /// Buffers received bytes without processing them. Fails above [`TLS_INPUT_BYTES_MAX`].
@@ -95,7 +117,8 @@ impl Tls {
         if self.input.len() > TLS_INPUT_BYTES_MAX { Err(CloseRequest::TLS) } else { Ok(()) }
     }
 
-    /// Decrypts received bytes, and passes the plaintext of each record to `on_plaintext`. `scratch` is a scratch buffer.
+    /// Decrypts received bytes, and passes the plaintext of each record to `on_plaintext`. `scratch` is a scratch
+    /// buffer.
     pub(super) fn receive(
         &mut self,
         bytes: &[u8],
@@ -120,21 +143,23 @@ impl Tls {
         &self.output
     }
 
-    /// Requests a `close_notify` alert after the last output. Returns false if the handshake is not finished, because the alert cannot be sent then.
+    /// Requests a `close_notify` alert after the last output. Returns false if the handshake is not finished, because
+    /// the alert cannot be sent then.
     pub(super) fn request_close_notify(&mut self) -> bool {
         (self.close_pending, self.handshake) = (self.established, None);
         self.established
     }
 
-    /// Encrypts `output`. Returns the bytes for the socket, after any pending handshake bytes. `None`: the session cannot encrypt any more.
+    /// Encrypts `output`. Returns the bytes for the socket, after any pending handshake bytes. `None`: the session
+    /// cannot encrypt any more.
     pub(super) fn encrypt(&mut self, output: &[u8]) -> Option<Vec<u8>> {
         let close_pending = std::mem::take(&mut self.close_pending);
         if close_pending || !output.is_empty() {
             let space = output.len() + (output.len() / RECORD_BYTES_MAX + 1) * RECORD_OVERHEAD_BYTES;
             if let Session::Detached(record_layer) = &mut self.session {
                 self.output.reserve(space);
-                let encrypted =
-                    record_layer.encrypt(output, &mut self.output) && (!close_pending || record_layer.write_close_notify(&mut self.output));
+                let encrypted = record_layer.encrypt(output, &mut self.output)
+                    && (!close_pending || record_layer.write_close_notify(&mut self.output));
                 return encrypted.then(|| std::mem::take(&mut self.output));
             }
             let mut input = std::mem::take(&mut self.input);
@@ -145,7 +170,8 @@ impl Tls {
                 |_| Ok(()),
                 |traffic, out| {
                     encrypted = append_with(out, space, |space| Ok(traffic.encrypt(output, space)?))
-                        && (!close_pending || append_with(out, RECORD_OVERHEAD_BYTES, |space| Ok(traffic.queue_close_notify(space)?)));
+                        && (!close_pending
+                            || append_with(out, RECORD_OVERHEAD_BYTES, |space| Ok(traffic.queue_close_notify(space)?)));
                     encrypted
                 },
             );
@@ -158,8 +184,8 @@ impl Tls {
         Some(std::mem::take(&mut self.output))
     }
 
-    /// Processes the records in `input` until more bytes are needed. Then, if the handshake is done, it calls `write`, which may encrypt output.
-    /// Returns the number of bytes used.
+    /// Processes the records in `input` until more bytes are needed. Then, if the handshake is done, it calls `write`,
+    /// which may encrypt output. Returns the number of bytes used.
     fn process_records(
         &mut self,
         input: &mut [u8],
@@ -172,7 +198,8 @@ impl Tls {
                 Session::Rustls(session) => session,
                 Session::Detached(record_layer) => return record_layer.decrypt(input, &mut self.output, on_plaintext),
             };
-            let UnbufferedStatus { discard, state } = session.process_tls_records(input.get_mut(consumed..).unwrap_or_default());
+            let UnbufferedStatus { discard, state } =
+                session.process_tls_records(input.get_mut(consumed..).unwrap_or_default());
             let outcome = match state {
                 Ok(ConnectionState::ReadTraffic(mut traffic)) => {
                     let mut result = Ok(());
@@ -230,7 +257,9 @@ enum WriteError {
 impl From<EncodeError> for WriteError {
     fn from(err: EncodeError) -> Self {
         match err {
-            EncodeError::InsufficientSize(InsufficientSizeError { required_size }) => Self::BufferTooSmall(required_size),
+            EncodeError::InsufficientSize(InsufficientSizeError { required_size }) => {
+                Self::BufferTooSmall(required_size)
+            }
             EncodeError::AlreadyEncoded => Self::Fatal,
         }
     }
@@ -239,14 +268,21 @@ impl From<EncodeError> for WriteError {
 impl From<EncryptError> for WriteError {
     fn from(err: EncryptError) -> Self {
         match err {
-            EncryptError::InsufficientSize(InsufficientSizeError { required_size }) => Self::BufferTooSmall(required_size),
+            EncryptError::InsufficientSize(InsufficientSizeError { required_size }) => {
+                Self::BufferTooSmall(required_size)
+            }
             EncryptError::EncryptExhausted => Self::Fatal,
         }
     }
 }
 
-/// Lets `write` append bytes to `out`. It first gets space for `size_hint` bytes, and more if it asks for more. Returns false if it fails.
-fn append_with(out: &mut Vec<u8>, size_hint: usize, mut write: impl FnMut(&mut [u8]) -> Result<usize, WriteError>) -> bool {
+/// Lets `write` append bytes to `out`. It first gets space for `size_hint` bytes, and more if it asks for more. Returns
+/// false if it fails.
+fn append_with(
+    out: &mut Vec<u8>,
+    size_hint: usize,
+    mut write: impl FnMut(&mut [u8]) -> Result<usize, WriteError>,
+) -> bool {
     let (start, mut capacity) = (out.len(), size_hint);
     loop {
         out.resize(start + capacity, 0);

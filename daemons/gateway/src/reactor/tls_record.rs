@@ -1,8 +1,9 @@
-//! TLS record layer, without I/O, for sessions that were handed over from an earlier gateway program. It is needed because rustls can export the keys
-//! of a session, but cannot import them.
+//! TLS record layer, without I/O, for sessions that were handed over from an earlier gateway program. It is needed
+//! because rustls can export the keys of a session, but cannot import them.
 //!
-//! It encrypts and decrypts data and alerts for TLS 1.2 and 1.3 (RFC 8446 §5, RFC 5246 §6.2, RFC 5288, RFC 7905). Handshake messages are not
-//! supported. The connection is closed if the client requests new keys, or if a record cannot be decrypted.
+//! It encrypts and decrypts data and alerts for TLS 1.2 and 1.3 (RFC 8446 §5, RFC 5246 §6.2, RFC 5288, RFC 7905).
+//! Handshake messages are not supported. The connection is closed if the client requests new keys, or if a record
+//! cannot be decrypted.
 
 use bytes::Bytes;
 use ring::aead::{self, Aad, Algorithm, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -55,8 +56,8 @@ struct DirectionKeys {
 }
 
 impl RecordLayer {
-    /// Creates the record layer from the keys that rustls has exported. rustls must have no unsent data. `None`: the session cannot be continued
-    /// here.
+    /// Creates the record layer from the keys that rustls has exported. rustls must have no unsent data. `None`: the
+    /// session cannot be continued here.
     pub(super) fn from_secrets(version: ProtocolVersion, secrets: ExtractedSecrets) -> Option<Self> {
         let ExtractedSecrets { tx, rx } = secrets;
         let tls13 = match version {
@@ -69,7 +70,13 @@ impl RecordLayer {
             return None;
         }
         let ((cipher, tx_keys), (_, rx_keys)) = (secret_to_proto(tx)?, secret_to_proto(rx)?);
-        let state = pb::TlsState { tls13, cipher: cipher.into(), received: Some(rx_keys), sent: Some(tx_keys), ..pb::TlsState::default() };
+        let state = pb::TlsState {
+            tls13,
+            cipher: cipher.into(),
+            received: Some(rx_keys),
+            sent: Some(tx_keys),
+            ..pb::TlsState::default()
+        };
         Self::unpack(&state)
     }
 
@@ -100,8 +107,8 @@ impl RecordLayer {
         Some(Self { cipher, rx_keys: keys(state.received.as_ref())?, tx_keys: keys(state.sent.as_ref())? })
     }
 
-    /// Decrypts the complete records at the front of `input`, and passes their data to `on_plaintext`. After a bad record, an alert is appended to
-    /// `output`. Returns the number of bytes used.
+    /// Decrypts the complete records at the front of `input`, and passes their data to `on_plaintext`. After a bad
+    /// record, an alert is appended to `output`. Returns the number of bytes used.
     pub(super) fn decrypt(
         &mut self,
         input: &mut [u8],
@@ -130,7 +137,8 @@ impl RecordLayer {
                     }
                 }
                 Some((ALERT, _)) => return (consumed, Err(CloseRequest::TLS)),
-                // The client wants to change keys, which is not supported. Close the session, so that the client reconnects.
+                // The client wants to change keys, which is not supported. Close the session, so that the client
+                // reconnects.
                 Some((HANDSHAKE, _)) => break CLOSE_NOTIFY,
                 Some(_) => break UNEXPECTED_MESSAGE,
                 None => break BAD_RECORD,
@@ -140,7 +148,8 @@ impl RecordLayer {
         (consumed, Err(CloseRequest::TLS))
     }
 
-    /// Encrypts `plaintext` and appends it to `output`, in as many records as it needs. Returns false when the key has reached its limit.
+    /// Encrypts `plaintext` and appends it to `output`, in as many records as it needs. Returns false when the key has
+    /// reached its limit.
     pub(super) fn encrypt(&mut self, plaintext: &[u8], output: &mut Vec<u8>) -> bool {
         plaintext.chunks(RECORD_BYTES_MAX).all(|chunk| self.tx_keys.encrypt(DATA, chunk, output).is_some())
     }
@@ -179,8 +188,9 @@ impl DirectionKeys {
         nonce
     }
 
-    /// Returns a buffer with the additional authenticated data (AAD) of a record, and the offset at which the AAD starts. In TLS 1.3 the AAD is the
-    /// record header. In TLS 1.2 it is the record number and a header that has the length of the plaintext.
+    /// Returns a buffer with the additional authenticated data (AAD) of a record, and the offset at which the AAD
+    /// starts. In TLS 1.3 the AAD is the record header. In TLS 1.2 it is the record number and a header that has the
+    /// length of the plaintext.
     fn aad(&self, kind: u8, len: usize) -> Option<([u8; 13], usize)> {
         let [a, b, c, d, e, f, g, h] = self.seq.to_be_bytes();
         let [high, low] = u16::try_from(len).ok()?.to_be_bytes();
@@ -238,7 +248,14 @@ fn secret_to_proto((seq, secret): (u64, ConnectionTrafficSecrets)) -> Option<(pb
         ConnectionTrafficSecrets::Chacha20Poly1305 { key, iv } => (pb::TlsCipher::Chacha20Poly1305, key, iv),
         _ => return None,
     };
-    Some((cipher, pb::TlsKeys { key: Bytes::copy_from_slice(key.as_ref()), iv: Bytes::copy_from_slice(iv.as_ref()), records: seq }))
+    Some((
+        cipher,
+        pb::TlsKeys {
+            key: Bytes::copy_from_slice(key.as_ref()),
+            iv: Bytes::copy_from_slice(iv.as_ref()),
+            records: seq,
+        },
+    ))
 }
 
 #[cfg(test)]
@@ -247,10 +264,19 @@ mod tests {
 
     #[test]
     fn aes_gcm_key_stops_at_its_record_limit() {
-        for (cipher, len, has_limit) in [(pb::TlsCipher::Aes128Gcm, 16, true), (pb::TlsCipher::Chacha20Poly1305, 32, false)] {
-            let keys = |records| Some(pb::TlsKeys { key: vec![b'k'; len].into(), iv: vec![1; NONCE_LEN].into(), records });
+        for (cipher, len, has_limit) in
+            [(pb::TlsCipher::Aes128Gcm, 16, true), (pb::TlsCipher::Chacha20Poly1305, 32, false)]
+        {
+            let keys =
+                |records| Some(pb::TlsKeys { key: vec![b'k'; len].into(), iv: vec![1; NONCE_LEN].into(), records });
             let (rx_keys, tx_keys) = (keys(0), keys(GCM_RECORDS_MAX - 1));
-            let state = pb::TlsState { tls13: true, cipher: cipher.into(), received: rx_keys, sent: tx_keys, ..pb::TlsState::default() };
+            let state = pb::TlsState {
+                tls13: true,
+                cipher: cipher.into(),
+                received: rx_keys,
+                sent: tx_keys,
+                ..pb::TlsState::default()
+            };
             assert!(!format!("{state:?}").contains("kk"), "keys are in no log");
             let (mut records, mut output) = (RecordLayer::unpack(&state).unwrap(), Vec::new());
             assert!(records.encrypt(b"the last one", &mut output));

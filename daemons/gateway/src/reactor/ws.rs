@@ -1,7 +1,9 @@
-//! Server side of WebSocket framing (RFC 6455), without I/O: a streaming decoder, and an encoder for the headers of outgoing frames.
+//! Server side of WebSocket framing (RFC 6455), without I/O: a streaming decoder, and an encoder for the headers of
+//! outgoing frames.
 //!
-//! Payload bytes are passed on as they arrive, so a message is never buffered here. Fragments need no reassembly, because the client protocol is a
-//! byte stream (client.md §2.2). Only control frames, which have at most 125 bytes, are buffered.
+//! Payload bytes are passed on as they arrive, so a message is never buffered here. Fragments need no reassembly,
+//! because the client protocol is a byte stream (client.md §2.2). Only control frames, which have at most 125 bytes,
+//! are buffered.
 
 use wk_proto::gateway::v1 as pb;
 
@@ -97,7 +99,8 @@ impl Decoder {
         }
     }
 
-    /// Consumes payload bytes of a frame. Returns `None` at the end of a fragment that is not the last one of its message.
+    /// Consumes payload bytes of a frame. Returns `None` at the end of a fragment that is not the last one of its
+    /// message.
     fn read_payload(&mut self, mut frame: Frame, input: &mut &[u8], out: &mut Vec<u8>) -> Option<Piece> {
         let len = usize::try_from(frame.remaining).unwrap_or(usize::MAX).min(input.len());
         let (payload, remaining) = input.split_at(len);
@@ -190,7 +193,9 @@ impl Decoder {
     fn parse_header(&mut self) -> Result<Frame, WsError> {
         let [first, second, ..] = self.header;
         let (fin, opcode) = (first & 0x80 != 0, first & 0x0f);
-        let [.., a, b, c, d] = *self.header.get(..self.header_len).unwrap_or_default() else { return Err(WsError::Unmasked) };
+        let [.., a, b, c, d] = *self.header.get(..self.header_len).unwrap_or_default() else {
+            return Err(WsError::Unmasked);
+        };
         let length = self.header.get(2..self.header_len.saturating_sub(4)).unwrap_or_default();
         let remaining = match second & 0x7f {
             126 | 127 => length.iter().fold(0, |n: u64, byte| n << 8 | u64::from(*byte)),
@@ -214,7 +219,8 @@ impl Decoder {
     }
 }
 
-/// Returns the length of the frame header that starts with these bytes, as far as it is known yet. Fails as soon as a byte is invalid.
+/// Returns the length of the frame header that starts with these bytes, as far as it is known yet. Fails as soon as a
+/// byte is invalid.
 fn required_header_len(header: &[u8]) -> Result<usize, WsError> {
     let Some(first) = header.first() else { return Ok(2) };
     if first & 0x70 != 0 {

@@ -29,7 +29,8 @@ const BAD_REQUEST: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nCont
 const UPGRADE_REQUIRED: &str = "HTTP/1.1 426 Upgrade Required\r\nUpgrade: websocket\r\nConnection: Upgrade, close\r\n\
     Sec-WebSocket-Version: 13\r\nContent-Length: 0\r\n\r\n";
 
-/// Parses the request head at the start of `bytes`. If `trust_headers` is true, the client's address is taken from the forwarding headers.
+/// Parses the request head at the start of `bytes`. If `trust_headers` is true, the client's address is taken from the
+/// forwarding headers.
 pub fn parse(bytes: &[u8], trust_headers: bool) -> Upgrade {
     let mut headers = [httparse::EMPTY_HEADER; UPGRADE_HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
@@ -50,9 +51,11 @@ pub fn parse(bytes: &[u8], trust_headers: bool) -> Upgrade {
         return Upgrade::Refuse(BAD_REQUEST);
     };
     let accept = tungstenite::handshake::derive_accept_key(key.as_bytes());
-    let response =
-        format!("HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: {accept}\r\n\r\n")
-            .into_bytes();
+    let response = format!(
+        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+            Sec-WebSocket-Accept: {accept}\r\n\r\n"
+    )
+    .into_bytes();
     let forwarded = if trust_headers { forwarded(request.headers) } else { None };
     Upgrade::Accept { consumed, response, forwarded }
 }
@@ -73,7 +76,8 @@ fn has_token(headers: &[httparse::Header<'_>], name: &str, token: &str) -> bool 
         .any(|part| part.trim().eq_ignore_ascii_case(token))
 }
 
-/// Returns the client's address. The IP is the first element of `X-Forwarded-For`, or else `X-Real-IP`. The port comes from `X-Real-Port`.
+/// Returns the client's address. The IP is the first element of `X-Forwarded-For`, or else `X-Real-IP`. The port comes
+/// from `X-Real-Port`.
 fn forwarded(headers: &[httparse::Header<'_>]) -> Option<SocketAddr> {
     let forwarded_for = header(headers, "X-Forwarded-For").and_then(|v| v.split(',').next());
     let ip: IpAddr = forwarded_for.or_else(|| header(headers, "X-Real-IP"))?.trim().parse().ok()?;
@@ -86,7 +90,8 @@ mod tests {
     use super::*;
 
     const REQUEST: &str = "GET /any?x=1 HTTP/1.1\r\nHost: h\r\nUpgrade: WebSocket\r\nConnection: keep-alive, Upgrade\r\n\
-        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\nX-Forwarded-For: 203.0.113.7, 10.0.0.1\r\n\r\n";
+        Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\
+        X-Forwarded-For: 203.0.113.7, 10.0.0.1\r\n\r\n";
 
     #[test]
     fn accepts_rfc_6455_sample_handshake() {
@@ -96,7 +101,9 @@ mod tests {
         let stream = [REQUEST.as_bytes(), b"\x82"].concat();
         let Upgrade::Accept { consumed, response, forwarded } = parse(&stream, true) else { panic!("refused") };
         assert_eq!(consumed, REQUEST.len());
-        assert!(String::from_utf8(response).unwrap().contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"));
+        assert!(
+            String::from_utf8(response).unwrap().contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n")
+        );
         assert_eq!(forwarded, Some("203.0.113.7:0".parse().unwrap()));
         let Upgrade::Accept { forwarded, .. } = parse(&stream, false) else { panic!("refused") };
         assert_eq!(forwarded, None);

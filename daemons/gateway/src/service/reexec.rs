@@ -1,8 +1,9 @@
 //! Reexec: a new gateway program replaces this one in the same process. Clients stay connected, and only notice a pause
 //! (`docs/architecture.md` §5).
 //!
-//! From the moment the reactors stop until the new program is executed, nothing else runs on this thread. So the state of hubs and links cannot
-//! change. If a temporary problem prevents the reexec, the reactors resume, and the reexec is retried.
+//! From the moment the reactors stop until the new program is executed, nothing else runs on this thread. So the state
+//! of hubs and links cannot change. If a temporary problem prevents the reexec, the reactors resume, and the reexec is
+//! retried.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -20,13 +21,15 @@ use super::{Gateway, ServeState};
 use crate::config::Settings;
 use crate::hubs;
 use crate::limits::{
-    FREEZE_TIMEOUT, HANDOVER_BYTES_MAX, HANDOVER_SESSION_BYTES, REEXEC_HANDSHAKE_TIMEOUT, REEXEC_RETRY_DELAY, REEXEC_TIMEOUT,
+    FREEZE_TIMEOUT, HANDOVER_BYTES_MAX, HANDOVER_SESSION_BYTES, REEXEC_HANDSHAKE_TIMEOUT, REEXEC_RETRY_DELAY,
+    REEXEC_TIMEOUT,
 };
 use crate::messages::Command;
 use crate::metrics::{Metrics, REEXEC_STEPS};
 use crate::reactor::{self, RestoredConns};
 
-/// Version of the state that this program writes. Raise it only when a program that knows the previous version would misread the state.
+/// Version of the state that this program writes. Raise it only when a program that knows the previous version would
+/// misread the state.
 const STATE_FORMAT: u32 = 1;
 
 /// Formats that this program writes and reads.
@@ -109,12 +112,19 @@ fn decode(bytes: &[u8], formats: &RangeInclusive<u32>) -> Result<pb::Handover, F
 }
 
 impl ParsedHandover {
-    /// Parses the state for this number of reactors. Nothing is taken over yet. `exec_us`: time when this program began.
-    pub(super) fn unpack(state: pb::Handover, exec_us: u64, context: &Context, reactors: usize) -> Result<Self, Failure> {
+    /// Parses the state for this number of reactors. Nothing is taken over yet. `exec_us`: time when this program
+    /// began.
+    pub(super) fn unpack(
+        state: pb::Handover,
+        exec_us: u64,
+        context: &Context,
+        reactors: usize,
+    ) -> Result<Self, Failure> {
         let links = &context.config().links;
         let window = Window::new(links.batches, links.batch_items);
         let handover = wk_lifecycle::catch_panic(|| Self::try_unpack(state, exec_us, window, reactors)).ok().flatten();
-        let handover = handover.ok_or_else(|| Failure::new(Exit::Bug, "the state of the previous program cannot be read"))?;
+        let handover =
+            handover.ok_or_else(|| Failure::new(Exit::Bug, "the state of the previous program cannot be read"))?;
         let mut fds: Vec<i32> = handover.clients.socket_fds().collect();
         fds.sort_unstable();
         match context.find_invalid_fd(&fds) {
@@ -152,23 +162,29 @@ impl ParsedHandover {
         })
     }
 
-    /// Takes over the state and the sockets. After this call, the previous program can no longer be restored. Returns the state for starting the
-    /// links.
+    /// Takes over the state and the sockets. After this call, the previous program can no longer be restored. Returns
+    /// the state for starting the links.
     pub(super) fn commit(self, context: &Context) -> LinksHandover {
         let mut timeline = self.timeline;
         timeline.mark();
-        let paused_ms = timeline.0.last().zip(timeline.0.first()).map_or(0, |(now, began)| now.saturating_sub(*began) / 1000);
-        let tls_note =
-            if self.dropped_tls_conns == 0 { String::new() } else { format!(", {} over TLS connect again", self.dropped_tls_conns) };
+        let paused_ms =
+            timeline.0.last().zip(timeline.0.first()).map_or(0, |(now, began)| now.saturating_sub(*began) / 1000);
+        let tls_note = if self.dropped_tls_conns == 0 {
+            String::new()
+        } else {
+            format!(", {} over TLS connect again", self.dropped_tls_conns)
+        };
         let count = self.clients.socket_fds().count();
-        let mut inherited = context.complete_reexec(&format!("{count} clients stayed connected and waited for {paused_ms} ms{tls_note}"));
+        let mut inherited = context
+            .complete_reexec(&format!("{count} clients stayed connected and waited for {paused_ms} ms{tls_note}"));
         let conns = self.clients.attach_sockets(|fd| inherited.as_mut()?.take(fd));
         LinksHandover { clients: Some(RestoredClients { hubs: self.hubs, conns, timeline }), ..self.links }
     }
 }
 
 impl Gateway {
-    /// Executes the new program and hands the clients over to it. Returns only if that fails; this program then continues to serve.
+    /// Executes the new program and hands the clients over to it. Returns only if that fails; this program then
+    /// continues to serve.
     pub(super) async fn reexec(&self, state: &mut ServeState, command: ReexecCommand) -> Result<(), Failure> {
         let deadline = Instant::now() + REEXEC_TIMEOUT;
         let reason = loop {
@@ -180,7 +196,8 @@ impl Gateway {
             self.reactors.main.post_one(Command::StopAccept);
             self.tick_until(deadline, || self.hubs.reports().accept_stopped > 0).await?;
             self.shared.handshakes.set_hold(true);
-            self.tick_until(Instant::now() + REEXEC_HANDSHAKE_TIMEOUT, || self.shared.handshakes.in_progress() == 0).await?;
+            self.tick_until(Instant::now() + REEXEC_HANDSHAKE_TIMEOUT, || self.shared.handshakes.in_progress() == 0)
+                .await?;
             self.tick()?;
             let attempt = self.try_exec(&command);
             self.shared.handshakes.set_hold(false);
@@ -203,8 +220,9 @@ impl Gateway {
         Ok(())
     }
 
-    /// Serializes the state and executes the new program. Does not return on success. `Ok` has the error of a failed `exec`. `Err` has a temporary
-    /// reason that prevented the reexec, so the caller can retry. Most such reasons are checked before any TLS client is disconnected.
+    /// Serializes the state and executes the new program. Does not return on success. `Ok` has the error of a failed
+    /// `exec`. `Err` has a temporary reason that prevented the reexec, so the caller can retry. Most such reasons are
+    /// checked before any TLS client is disconnected.
     fn try_exec(&self, command: &ReexecCommand) -> Result<io::Error, String> {
         let (links, server) = self.links.get().zip(self.server.get()).ok_or("it has no links yet")?;
         let pack_links = || links.user.pack().zip(links.push.pack()).ok_or("buckets of workers are moving");
@@ -213,8 +231,8 @@ impl Gateway {
         }
         let estimated_bytes = {
             let (user, push) = pack_links()?;
-            // Estimate the size of the hubs' state from the items for user workers and the number of sessions. Serializing the hubs to measure it
-            // would delay clients.
+            // Estimate the size of the hubs' state from the items for user workers and the number of sessions.
+            // Serializing the hubs to measure it would delay clients.
             2 * user.encoded_len() + push.encoded_len() + self.hubs.session_count() * HANDOVER_SESSION_BYTES
         };
         if self.shared.output_budget.get() + estimated_bytes as u64 > HANDOVER_BYTES_MAX as u64 {
@@ -222,7 +240,8 @@ impl Gateway {
         }
         let began_us = monotonic_us();
         self.context.fail_point(ReexecStep::Pause).map_err(|failure| failure.error_chain())?;
-        let mut frozen = self.reactors.freeze(FREEZE_TIMEOUT).ok_or("its reactors were busy, or buffered too much data")?;
+        let mut frozen =
+            self.reactors.freeze(FREEZE_TIMEOUT).ok_or("its reactors were busy, or buffered too much data")?;
         let frozen_us = monotonic_us();
         let (user, push) = pack_links()?;
         let handover = pb::Handover {
@@ -241,7 +260,13 @@ impl Gateway {
         self.context.fail_point(ReexecStep::SaveState).map_err(|failure| failure.error_chain())?;
         let bytes = handover.encode_to_vec();
         let [frozen_us, packed_us] = [frozen_us - began_us, monotonic_us() - frozen_us];
-        tracing::info!(frozen_us, packed_us, bytes = bytes.len(), format = handover.format, "another program takes over");
+        tracing::info!(
+            frozen_us,
+            packed_us,
+            bytes = bytes.len(),
+            format = handover.format,
+            "another program takes over"
+        );
         let Err(error) = command.execute(&self.context, &bytes);
         Ok(error)
     }

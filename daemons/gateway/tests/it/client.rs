@@ -85,7 +85,8 @@ impl<S: Read + Write> Client<S> {
         (header[0] & 0x0f, self.read_bytes(usize::try_from(len).unwrap()))
     }
 
-    /// Returns all bytes up to the end of the stream. A reset also counts as the end, because the server may close a socket with unread input.
+    /// Returns all bytes up to the end of the stream. A reset also counts as the end, because the server may close a
+    /// socket with unread input.
     pub(crate) fn read_to_end(&mut self) -> Vec<u8> {
         let mut chunk = [0; 64 << 10];
         loop {
@@ -160,5 +161,6 @@ pub(crate) fn ws_frame(fin: bool, opcode: u8, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-pub(crate) const UPGRADE_REQUEST: &[u8] = b"GET /ws HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
+pub(crate) const UPGRADE_REQUEST: &[u8] =
+    b"GET /ws HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
     Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n";

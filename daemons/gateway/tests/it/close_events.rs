@@ -1,4 +1,5 @@
-//! Tests that the hub learns of the end of a connection right after the client's last SEND, even if the socket is still open.
+//! Tests that the hub learns of the end of a connection right after the client's last SEND, even if the socket is still
+//! open.
 
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
@@ -74,7 +75,8 @@ fn close_is_reported_while_the_socket_is_open(driver: Reactor) {
     harness.reactors.join();
 }
 
-/// The limit for unanswered SENDs holds most SENDs back, and the test never answers any. They must still be passed on when the client disconnects.
+/// The limit for unanswered SENDs holds most SENDs back, and the test never answers any. They must still be passed on
+/// when the client disconnects.
 fn parked_sends_are_forwarded_before_the_close_event(driver: Reactor) {
     let harness = Harness::start(Settings { pending_sends_max: 2, ..long_linger_settings(driver) });
     let sends: Vec<u8> = (1..=50).flat_map(|n| send_frame(n, b"x")).collect();
@@ -84,7 +86,10 @@ fn parked_sends_are_forwarded_before_the_close_event(driver: Reactor) {
     half_closing.send(&sends);
     half_closing.shutdown_write();
     let mut ws = logged_in_ws(&harness, 2, &connect_frame("ann"));
-    ws.send(&[(1..=50).flat_map(|n| ws_frame(true, 2, &send_frame(n, b"x"))).collect(), ws_frame(true, 8, &[0x03, 0xe8])].concat());
+    ws.send(
+        &[(1..=50).flat_map(|n| ws_frame(true, 2, &send_frame(n, b"x"))).collect(), ws_frame(true, 8, &[0x03, 0xe8])]
+            .concat(),
+    );
     let mut event_counts = std::collections::HashMap::<_, u32>::new();
     for _ in 0..3 * 51 {
         // Take the events in the order in which they were reported.

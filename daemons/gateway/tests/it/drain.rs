@@ -120,7 +120,8 @@ fn client_accepted_before_quiesce_can_log_in(driver: Reactor) {
     while !ws_addr.read_bytes(1).ends_with(b"\n") || ws_addr.read_bytes(1) != b"\r" {}
     ws_addr.read_bytes(1);
     assert_eq!(ws_addr.read_ws_frame().1[0] >> 4, 2);
-    // Subtract the three logins from the count, as a real hub would. Only the two clients that have sent nothing are left.
+    // Subtract the three logins from the count, as a real hub would. Only the two clients that have sent nothing are
+    // left.
     assert_eq!(harness.shared.pre_login_conns(), 5);
     (0..3).for_each(|_| harness.shared.dec_pre_login_conns());
     harness.reactors.drain();

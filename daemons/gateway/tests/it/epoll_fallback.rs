@@ -15,7 +15,8 @@ fn without_io_uring(f: impl FnOnce() + Send + 'static) {
     let syscalls = [libc::SYS_io_uring_setup, libc::SYS_io_uring_enter, libc::SYS_io_uring_register];
     let rules: BTreeMap<i64, _> = syscalls.into_iter().map(|syscall| (syscall, Vec::new())).collect();
     let deny = SeccompAction::Errno(libc::EPERM.unsigned_abs());
-    let filter = SeccompFilter::new(rules, SeccompAction::Allow, deny, std::env::consts::ARCH.try_into().unwrap()).unwrap();
+    let filter =
+        SeccompFilter::new(rules, SeccompAction::Allow, deny, std::env::consts::ARCH.try_into().unwrap()).unwrap();
     let program: BpfProgram = filter.try_into().unwrap();
     let thread = std::thread::spawn(move || {
         seccompiler::apply_filter(&program).unwrap();
@@ -50,6 +51,9 @@ fn required_io_uring_fails_and_names_the_cause() {
         let err = Harness::try_build(settings(Reactor::IoUring), 2).err().unwrap();
         assert_eq!(err.exit(), Exit::Usage);
         let text = err.to_string();
-        assert!(text.contains("gateway.reactor: auto") && (text.contains("seccomp") || text.contains("io_uring_disabled")), "{text}");
+        assert!(
+            text.contains("gateway.reactor: auto") && (text.contains("seccomp") || text.contains("io_uring_disabled")),
+            "{text}"
+        );
     });
 }

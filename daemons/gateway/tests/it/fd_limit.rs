@@ -60,7 +60,8 @@ fn fd_limit_refuses_clients_and_reserves_fds_for_the_node(driver: Reactor) {
         drop(ws_addr);
         harness.wait_until(|| refused() == 3 && harness.metrics.conns.get() == 1);
 
-        // However many clients come, the remaining descriptors are kept for the node, and connected clients are still served.
+        // However many clients come, the remaining descriptors are kept for the node, and connected clients are still
+        // served.
         let excess_clients: Vec<_> = (0..20).map(|_| Client::connect(harness.tcp_addr)).collect();
         harness.wait_until(|| refused() + u64::try_from(harness.metrics.conns.get()).unwrap() == 3 + 1 + 20);
         let reserved = FD_LIMIT - client_fd_limit(FD_LIMIT);

@@ -1,4 +1,5 @@
-//! Tests the handover of connections from one set of reactors to another, as when a new gateway program replaces the old one.
+//! Tests the handover of connections from one set of reactors to another, as when a new gateway program replaces the
+//! old one.
 
 use std::thread;
 
@@ -28,8 +29,12 @@ pub(crate) fn hand_over(from: &Harness, to: &Harness) -> (FrozenReactors, ConnLo
     from.reactors.main.post_one(Command::StopAccept);
     from.wait_for_event(|e| matches!(e, Event::AcceptStopped(_)).then_some(()));
     let mut frozen = from.reactors.freeze(TIMEOUT).unwrap();
-    let handover =
-        ConnsHandover::unpack(std::mem::take(&mut frozen.clients), frozen.conn_ids_issued, to.reactors.sub_reactors.len()).unwrap();
+    let handover = ConnsHandover::unpack(
+        std::mem::take(&mut frozen.clients),
+        frozen.conn_ids_issued,
+        to.reactors.sub_reactors.len(),
+    )
+    .unwrap();
     let locations = handover.locations();
     // Duplicate the sockets, to simulate the descriptors that a new program inherits.
     let pidfd = pidfd_open(getpid(), PidfdFlags::empty()).unwrap();
@@ -113,13 +118,18 @@ fn clients_continue_from_any_protocol_state(driver: Reactor) {
     let mut late = Client::connect(to.tcp_addr);
     late.send(&connect_frame("late"));
     let late_login = to.next_login();
-    assert!(!locations.contains_key(&late_login.location.conn) && late_login.location.conn != partial_login.location.conn);
+    assert!(
+        !locations.contains_key(&late_login.location.conn) && late_login.location.conn != partial_login.location.conn
+    );
     drop((partial, waiting, slow, ws_addr, json, late));
     stop(frozen, from, to);
 }
 
 fn closing_clients_still_get_their_pending_output(driver: Reactor) {
-    let (from, to) = (Harness::start(Settings { linger_ms: 600_000, ..settings(driver) }), Harness::start(settings(other_driver(driver))));
+    let (from, to) = (
+        Harness::start(Settings { linger_ms: 600_000, ..settings(driver) }),
+        Harness::start(settings(other_driver(driver))),
+    );
     let login = |uid: &str| {
         let mut client = Client::connect(from.tcp_addr);
         client.send(&connect_frame(uid));
@@ -149,7 +159,9 @@ fn closing_clients_still_get_their_pending_output(driver: Reactor) {
 fn aborted_reexec_loses_and_duplicates_nothing(driver: Reactor) {
     const PARTS: u32 = 64;
     const WORDS_PER_PART: u32 = 1 << 15;
-    let part_bytes = |part: u32| -> Vec<u8> { (part * WORDS_PER_PART..(part + 1) * WORDS_PER_PART).flat_map(u32::to_be_bytes).collect() };
+    let part_bytes = |part: u32| -> Vec<u8> {
+        (part * WORDS_PER_PART..(part + 1) * WORDS_PER_PART).flat_map(u32::to_be_bytes).collect()
+    };
     let harness = Harness::with_reactors(Settings { output_bytes_max: 64 << 20, ..settings(driver) }, 2);
     let clients: Vec<_> = (0..4)
         .map(|n| {
@@ -167,7 +179,10 @@ fn aborted_reexec_loses_and_duplicates_nothing(driver: Reactor) {
             locations.push(location);
             readers.push(scope.spawn(move || {
                 for part in 0..PARTS {
-                    assert!(client.read_bytes(WORDS_PER_PART as usize * 4) == part_bytes(part), "a hole, or bytes twice, in part {part}");
+                    assert!(
+                        client.read_bytes(WORDS_PER_PART as usize * 4) == part_bytes(part),
+                        "a hole, or bytes twice, in part {part}"
+                    );
                 }
                 client
             }));

@@ -9,7 +9,8 @@ use parking_lot::{Condvar, Mutex};
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
 use wk_gateway::messages::{
-    CloseReason, Command, ConnLocation, Event, EventHandler, Login, Mailbox, MailboxMessage, SendEvent, SharedState, Transport,
+    CloseReason, Command, ConnLocation, Event, EventHandler, Login, Mailbox, MailboxMessage, SendEvent, SharedState,
+    Transport,
 };
 use wk_gateway::metrics::Metrics;
 use wk_gateway::reactor::{ReactorDeps, Reactors, StartError};
@@ -23,7 +24,8 @@ use wk_wire::{Connack, Sendack, Version, encode};
 /// Timeout of every wait in these tests. Only a broken gateway needs this long.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Default settings, except that closing connections wait only briefly for the peer, and timeouts are long enough for a slow test.
+/// Default settings, except that closing connections wait only briefly for the peer, and timeouts are long enough for a
+/// slow test.
 pub(crate) fn settings(driver: Reactor) -> Settings {
     let long_timeout_ms = 600_000;
     Settings {
@@ -121,7 +123,19 @@ impl Harness {
             tls_configs: Some(crate::tls::TLS_FIXTURE.tls_configs.clone()),
         };
         let reactors = Reactors::start(reactors, listeners.into(), &deps)?;
-        Ok(Self { tcp_addr, ws_addr, tls_addr, wss_addr, reactors, shared, metrics, inbox, wakeups, events: Mutex::default(), ids })
+        Ok(Self {
+            tcp_addr,
+            ws_addr,
+            tls_addr,
+            wss_addr,
+            reactors,
+            shared,
+            metrics,
+            inbox,
+            wakeups,
+            events: Mutex::default(),
+            ids,
+        })
     }
 
     /// Leases message ids for this time. Unit: ms.
@@ -149,7 +163,8 @@ impl Harness {
         self.wakeups.0.lock()
     }
 
-    /// True once a reactor has posted an event. After [`Harness::block_next_event`], this means that the reactor is blocked.
+    /// True once a reactor has posted an event. After [`Harness::block_next_event`], this means that the reactor is
+    /// blocked.
     pub(crate) fn is_reactor_blocked(&self) -> bool {
         !self.inbox.is_empty()
     }
@@ -163,7 +178,9 @@ impl Harness {
                 let mut batch = Vec::new();
                 self.inbox.take_all(&mut batch);
                 events.append(&mut batch);
-                if let Some((index, found)) = events.iter().enumerate().find_map(|(i, e)| matcher(e).map(|found| (i, found))) {
+                if let Some((index, found)) =
+                    events.iter().enumerate().find_map(|(i, e)| matcher(e).map(|found| (i, found)))
+                {
                     events.remove(index);
                     return found;
                 }
@@ -182,7 +199,8 @@ impl Harness {
         }
     }
 
-    /// True when no event so far matches `matcher`. It does not wait: the caller must first make sure that the reactor has processed the input.
+    /// True when no event so far matches `matcher`. It does not wait: the caller must first make sure that the reactor
+    /// has processed the input.
     pub(crate) fn has_no_event(&self, matcher: impl Fn(&Event) -> bool) -> bool {
         let mut events = self.events.lock();
         let mut batch = Vec::new();
@@ -243,8 +261,14 @@ impl Harness {
 
     pub(crate) fn write_connack(&self, login: &Login, reason: Reason) {
         let mut frame = Vec::new();
-        let connack =
-            Connack { server_version: login.version.get(), time_diff: 0, reason, server_key: "k".into(), salt: "s".into(), node_id: 1 };
+        let connack = Connack {
+            server_version: login.version.get(),
+            time_diff: 0,
+            reason,
+            server_key: "k".into(),
+            salt: "s".into(),
+            node_id: 1,
+        };
         if login.json {
             results::connect(&mut frame, login.id.as_ref().unwrap(), &connack, login.dialect);
         } else {
@@ -268,7 +292,10 @@ impl Harness {
             Some(id) => results::send(&mut frame, id, &ack, wk_wire::jsonrpc::Dialect::Camel),
             None => encode::sendack(&mut frame, &ack, Version::V5).unwrap(),
         }
-        self.post(pending.location, Command::Sendack(pending.location, frame.into(), pending.size_bytes, pending.accepted_us));
+        self.post(
+            pending.location,
+            Command::Sendack(pending.location, frame.into(), pending.size_bytes, pending.accepted_us),
+        );
     }
 
     /// Writes a frame, like a RECV of a worker.

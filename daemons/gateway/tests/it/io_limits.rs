@@ -67,9 +67,11 @@ fn total_output_limit_closes_only_slow_readers(driver: Reactor) {
     harness.stop();
 }
 
-/// Simulates large group messages. Each one is larger than the output that a connection may keep when the total limit is exceeded.
+/// Simulates large group messages. Each one is larger than the output that a connection may keep when the total limit
+/// is exceeded.
 fn active_reader_survives_output_eviction(driver: Reactor) {
-    let harness = Harness::start(Settings { output_total_bytes_max: 4 << 20, output_bytes_max: 64 << 20, ..settings(driver) });
+    let harness =
+        Harness::start(Settings { output_total_bytes_max: 4 << 20, output_bytes_max: 64 << 20, ..settings(driver) });
     let slow: Vec<_> = (0..4).map(|_| logged_in(&harness)).collect();
     let (mut reader, reader_login) = logged_in(&harness);
     let closed = || harness.metrics.closed.at(CloseReason::OutputBudget.index()).get();
@@ -149,7 +151,10 @@ fn sends_over_the_limit_wait_but_pings_do_not(driver: Reactor) {
     let (fourth, fifth) = (harness.next_send(), harness.next_send());
     harness.write_sendack(&fourth);
     harness.write_sendack(&fifth);
-    assert_eq!([fourth.pending.client_seq, fifth.pending.client_seq, harness.next_send().pending.client_seq], [4, 5, 6]);
+    assert_eq!(
+        [fourth.pending.client_seq, fifth.pending.client_seq, harness.next_send().pending.client_seq],
+        [4, 5, 6]
+    );
     harness.wait_until(|| harness.metrics.sendack_seconds.get_sample_count() == 5);
     assert!((0.0..60.0).contains(&harness.metrics.sendack_seconds.get_sample_sum()), "times from SEND to SENDACK");
     harness.stop();

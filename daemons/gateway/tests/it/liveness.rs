@@ -16,10 +16,11 @@ fn liveness_check_fails_while_a_reactor_hangs(driver: Reactor) {
     for reactors in [1, 3] {
         let harness = Harness::without_accepting(settings(driver), reactors);
         let liveness = harness.reactors.liveness.clone();
-        let is_alive = |timeout| runtime.block_on(async { tokio::time::timeout(timeout, liveness.wait_alive()).await.is_ok() });
+        let is_alive =
+            |timeout| runtime.block_on(async { tokio::time::timeout(timeout, liveness.wait_alive()).await.is_ok() });
         assert!(is_alive(TIMEOUT), "{reactors} reactors turn");
-        // `StopAccept` makes the reactor report an event, and `block_next_event` blocks it there. A check that arrives in the same batch as the command is
-        // still answered, so try several times.
+        // `StopAccept` makes the reactor report an event, and `block_next_event` blocks it there. A check that arrives
+        // in the same batch as the command is still answered, so try several times.
         let guard = harness.block_next_event();
         harness.reactors.main.post_one(Command::StopAccept);
         assert!((0..30).any(|_| !is_alive(Duration::from_millis(300))), "one of {reactors} stands still");

@@ -1,5 +1,5 @@
-//! Tests reexecs under load: a gateway repeatedly replaces its own program with `exec` while clients send messages. The gateway is this test
-//! binary, running in a child process.
+//! Tests reexecs under load: a gateway repeatedly replaces its own program with `exec` while clients send messages. The
+//! gateway is this test binary, running in a child process.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -101,7 +101,8 @@ impl GatewayProcess {
         let name = format!("reexec::{driver}::clients_stay_connected_through_repeated_reexecs");
         let config = File::open("/dev/null").unwrap();
         let fds: [OwnedFd; 3] = [config.into(), tcp.into(), ws.into()];
-        let mappings = fds.into_iter().zip(3..).map(|(parent_fd, child_fd)| FdMapping { parent_fd, child_fd }).collect();
+        let mappings =
+            fds.into_iter().zip(3..).map(|(parent_fd, child_fd)| FdMapping { parent_fd, child_fd }).collect();
         let mut command = ProcessCommand::new(std::env::current_exe().unwrap());
         command.args(["--exact", &name, "--nocapture"]).env(CHILD_ENV, "1").stdin(Stdio::null());
         command.env("WK_LISTEN_FDS", "3").env("WK_LISTEN_FDNAMES", "config:tcp:ws").fd_mappings(mappings).unwrap();
@@ -122,11 +123,15 @@ fn logged_in(addr: SocketAddr, uid: &str, reexec: u32) -> Client {
     client.send(&connect_frame(uid));
     let connack = client.read_frame();
     let key = format!("program {reexec}");
-    assert!(connack[0] >> 4 == 2 && connack.windows(key.len()).any(|part| part == key.as_bytes()), "{connack:?}, not of {key}");
+    assert!(
+        connack[0] >> 4 == 2 && connack.windows(key.len()).any(|part| part == key.as_bytes()),
+        "{connack:?}, not of {key}"
+    );
     client
 }
 
-/// Sends messages continuously. Each SEND must be answered once and in order, and the mock workers must echo it unchanged.
+/// Sends messages continuously. Each SEND must be answered once and in order, and the mock workers must echo it
+/// unchanged.
 fn send_loop(addr: SocketAddr, n: usize, stop: &AtomicBool, count: &AtomicU32) {
     let is_ws = n < 3;
     let mut client = Client::connect(addr);
@@ -138,7 +143,8 @@ fn send_loop(addr: SocketAddr, n: usize, stop: &AtomicBool, count: &AtomicU32) {
     }
     client.send(&wrap(&connect_frame(&format!("u{n}"))));
     assert_eq!(next_frame(&mut client)[0] >> 4, 2);
-    let frame = |seq: u32| send_frame(seq, &vec![b'a' + u8::try_from(seq % 26).unwrap(); (seq as usize * 37 + n) % 1500]);
+    let frame =
+        |seq: u32| send_frame(seq, &vec![b'a' + u8::try_from(seq % 26).unwrap(); (seq as usize * 37 + n) % 1500]);
     let (mut sent, mut acked) = (0, 0);
     while acked < sent || !stop.load(Ordering::Relaxed) {
         while sent < acked + SENDS_IN_FLIGHT && !stop.load(Ordering::Relaxed) {
@@ -240,13 +246,17 @@ impl FakeWorkers {
                 Kind::Send => {
                     let send = item::Send::decode(&body).unwrap();
                     let (message_id, conn) = (send.message_id, send.conn);
-                    let ack = item::Sendack { message_id, stored_id: message_id, message_seq: 1, reason: Reason::SUCCESS };
+                    let ack =
+                        item::Sendack { message_id, stored_id: message_id, message_seq: 1, reason: Reason::SUCCESS };
                     deliver(Kind::Sendack, encoder.encode(&ack));
                     let frame = match send.payload {
                         b"flood" => flood_payload(),
                         payload => send_frame(send.client_seq, payload),
                     };
-                    deliver(Kind::FrameOut, encoder.encode(&item::FrameOut { conns: &[conn.0.to_le_bytes()], frame: &frame }));
+                    deliver(
+                        Kind::FrameOut,
+                        encoder.encode(&item::FrameOut { conns: &[conn.0.to_le_bytes()], frame: &frame }),
+                    );
                 }
                 Kind::SessionUp => hubs.on_push_done(&[token]),
                 _ => {}
@@ -260,31 +270,44 @@ fn serve(env: &Env, driver: Reactor) {
     let var = |name| env.get(name).unwrap();
     let (mut named_fds, other_fds) = NamedFds::inherit_all(var("WK_LISTEN_FDS"), var("WK_LISTEN_FDNAMES")).unwrap();
     let mut inherited = Handover::from_env(env, other_fds);
-    let handover = inherited.as_mut().map(|inherited| pb::Handover::decode(&*inherited.state().unwrap()).unwrap()).unwrap_or_default();
+    let handover = inherited
+        .as_mut()
+        .map(|inherited| pb::Handover::decode(&*inherited.state().unwrap()).unwrap())
+        .unwrap_or_default();
     let listeners = [("tcp", Transport::Tcp), ("ws", Transport::Ws)];
     let listeners = listeners.map(|(name, transport)| (transport, TcpListener::from(named_fds.dup(name).unwrap())));
     // This test uses the field `began_us` to count the reexecs.
     let generation = handover.began_us;
     let count = REACTOR_COUNTS[usize::try_from(generation).unwrap() % REACTOR_COUNTS.len()];
     let settings = Arc::new(Settings { ring_retry_timeout_ms: 60_000, ..settings(driver) });
-    let hub_deps = HubDeps { settings, shared: Arc::new(SharedState::default()), metrics: Metrics::new(&wk_telemetry::Metrics::new()) };
+    let hub_deps = HubDeps {
+        settings,
+        shared: Arc::new(SharedState::default()),
+        metrics: Metrics::new(&wk_telemetry::Metrics::new()),
+    };
     let main_thread = thread::current();
     let hubs = Arc::new(Hubs::new(&hub_deps, count, move || main_thread.unpark()));
     let ids = IdAllocator::starting_after(handover.last_message_id, 1, IdSource::Gateway);
     let id = |ms| first_id(ms, NodeId(1), 0);
     ids.renew(IdLease { first: id(unix_ms()), end: id(unix_ms() + 3_600_000) });
     let HubDeps { settings, shared, metrics } = hub_deps;
-    let reactor_deps = ReactorDeps { settings, shared, metrics, hub: hubs.clone(), ids: ids.clone(), tls_configs: None };
+    let reactor_deps =
+        ReactorDeps { settings, shared, metrics, hub: hubs.clone(), ids: ids.clone(), tls_configs: None };
     let reactors = Reactors::start(count, listeners.into(), &reactor_deps).unwrap();
     let workers = FakeWorkers(Arc::default(), thread::current());
     hubs.attach_reactors(&reactors.sub_reactors);
     let uplink: Arc<dyn Uplink> = Arc::new(workers.clone());
     hubs.attach_uplink(&uplink);
     if let Some(inherited) = &mut inherited {
-        let clients = reactor::ConnsHandover::unpack(handover.clients, handover.conns_made, reactors.sub_reactors.len()).unwrap();
-        let hubs_handover = hubs::HubsHandover::unpack(handover.hub.unwrap(), &clients.locations(), reactors.sub_reactors.len()).unwrap();
+        let clients =
+            reactor::ConnsHandover::unpack(handover.clients, handover.conns_made, reactors.sub_reactors.len()).unwrap();
+        let hubs_handover =
+            hubs::HubsHandover::unpack(handover.hub.unwrap(), &clients.locations(), reactors.sub_reactors.len())
+                .unwrap();
         let items = handover.user.unwrap().slots.remove(0).ring.unwrap().items;
-        let items = items.into_iter().map(|item| (Kind::from_u8(u8::try_from(item.kind).unwrap()).unwrap(), item.body, item.token));
+        let items = items
+            .into_iter()
+            .map(|item| (Kind::from_u8(u8::try_from(item.kind).unwrap()).unwrap(), item.body, item.token));
         workers.0.lock().extend(items);
         hubs.restore(hubs_handover, clients.attach_sockets(|fd| inherited.take_fd(fd)));
     }
@@ -316,8 +339,13 @@ fn serve(env: &Env, driver: Reactor) {
                 last_message_id: ids.last_id(),
                 ..Default::default()
             };
-            let Err(error) =
-                exec_with_state(&std::env::current_exe().unwrap(), &mut named_fds, "{}", &state.encode_to_vec(), generation + 1);
+            let Err(error) = exec_with_state(
+                &std::env::current_exe().unwrap(),
+                &mut named_fds,
+                "{}",
+                &state.encode_to_vec(),
+                generation + 1,
+            );
             panic!("not executed: {error}");
         }
         thread::park_timeout(Duration::from_secs(1));

@@ -153,7 +153,8 @@ fn invalid_uid_is_refused_and_refusal_is_flushed(driver: Reactor) {
 
 fn half_closed_client_still_gets_pending_output(driver: Reactor) {
     let harness = Harness::start(Settings { linger_ms: 60_000, ..settings(driver) });
-    // The gateway itself refuses this login. It may read the end of the stream in the same round as the CONNECT, or later.
+    // The gateway itself refuses this login. It may read the end of the stream in the same round as the CONNECT, or
+    // later.
     let mut client = Client::connect(harness.tcp_addr);
     client.send(&connect_frame_with_version("a@b", 3));
     client.shutdown_write();
@@ -176,7 +177,8 @@ fn half_closed_client_still_gets_pending_output(driver: Reactor) {
     client.shutdown_write();
     assert_eq!(client.read_to_clean_eof().len(), (7 << 20) - 1);
     assert_eq!(harness.next_close_reason(), CloseReason::PeerClosed);
-    // The server must not wait for clients that have already closed their side. Otherwise this call would take a minute.
+    // The server must not wait for clients that have already closed their side. Otherwise this call would take a
+    // minute.
     harness.stop();
 }
 
@@ -216,7 +218,9 @@ fn two_kicks_use_first_frame_and_earliest_deadline(driver: Reactor) {
 fn json_rpc_over_tcp(driver: Reactor) {
     let harness = Harness::start(settings(driver));
     let mut client = Client::connect(harness.tcp_addr);
-    client.send(b"  \r\n{\"method\":\"connect\",\"id\":\"1\",\"params\":{\"uid\":\"ann\"}}{\"method\":\"ping\",\"id\":2}");
+    client.send(
+        b"  \r\n{\"method\":\"connect\",\"id\":\"1\",\"params\":{\"uid\":\"ann\"}}{\"method\":\"ping\",\"id\":2}",
+    );
     let login = harness.next_login();
     assert!(login.json);
     harness.accept_login(&login);
@@ -289,7 +293,9 @@ fn proxy_header_of_trusted_peer_sets_client_address(driver: Reactor) {
 
 fn empty_trust_list_accepts_any_proxy_header(driver: Reactor) {
     let harness = Harness::start(settings(driver));
-    let v2 = [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..], &[203, 0, 113, 7, 10, 0, 0, 1], &51234_u16.to_be_bytes(), &[0, 0]].concat();
+    let v2 =
+        [&b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c"[..], &[203, 0, 113, 7, 10, 0, 0, 1], &51234_u16.to_be_bytes(), &[0, 0]]
+            .concat();
     for header in [b"PROXY TCP4 203.0.113.7 10.0.0.1 51234 5100\r\n".to_vec(), v2] {
         let mut client = Client::connect(harness.tcp_addr);
         client.send(&[header.clone(), connect_frame("ann")].concat());

@@ -1,5 +1,5 @@
-//! Tests the timeouts of connections. A timeout is short if the test waits for it to expire. It is several seconds long if the test must act before
-//! it expires.
+//! Tests the timeouts of connections. A timeout is short if the test waits for it to expire. It is several seconds long
+//! if the test must act before it expires.
 //!
 //! The gateway first checks a connection after `first_bytes_timeout_ms`, and then at each following deadline.
 
@@ -24,9 +24,11 @@ on_both! {
 }
 
 fn silent_connections_are_closed(driver: Reactor) {
-    let harness = Harness::start(Settings { first_bytes_timeout_ms: 200, handshake_timeout_ms: 700, ..settings(driver) });
+    let harness =
+        Harness::start(Settings { first_bytes_timeout_ms: 200, handshake_timeout_ms: 700, ..settings(driver) });
     let start = Instant::now();
-    let mut clients = [Client::connect(harness.tcp_addr), Client::connect(harness.ws_addr), Client::connect(harness.tcp_addr)];
+    let mut clients =
+        [Client::connect(harness.tcp_addr), Client::connect(harness.ws_addr), Client::connect(harness.tcp_addr)];
     clients[2].send(&[0x10]);
     for client in &mut clients {
         assert!(client.read_to_end().is_empty());
@@ -37,11 +39,13 @@ fn silent_connections_are_closed(driver: Reactor) {
 }
 
 fn trickling_client_is_closed_at_handshake_timeout(driver: Reactor) {
-    let harness = Harness::start(Settings { first_bytes_timeout_ms: 5_000, handshake_timeout_ms: 7_000, ..settings(driver) });
+    let harness =
+        Harness::start(Settings { first_bytes_timeout_ms: 5_000, handshake_timeout_ms: 7_000, ..settings(driver) });
     let start = Instant::now();
     let mut client = Client::connect(harness.ws_addr);
     client.socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    // With one byte every 50 ms, `first_bytes_timeout_ms` never expires. Only `handshake_timeout_ms` can close the connection.
+    // With one byte every 50 ms, `first_bytes_timeout_ms` never expires. Only `handshake_timeout_ms` can close the
+    // connection.
     let mut bytes = UPGRADE_REQUEST.iter().cycle();
     let closed = loop {
         use std::io::{Read, Write};
@@ -61,8 +65,12 @@ fn trickling_client_is_closed_at_handshake_timeout(driver: Reactor) {
 }
 
 fn login_timeout_is_extended_while_no_worker_is_available(driver: Reactor) {
-    let harness =
-        Harness::start(Settings { first_bytes_timeout_ms: 5_000, login_timeout_ms: 300, no_worker_timeout_ms: 7_000, ..settings(driver) });
+    let harness = Harness::start(Settings {
+        first_bytes_timeout_ms: 5_000,
+        login_timeout_ms: 300,
+        no_worker_timeout_ms: 7_000,
+        ..settings(driver)
+    });
     let start = Instant::now();
     let mut client = Client::connect(harness.tcp_addr);
     client.send(&connect_frame("ann"));
@@ -82,7 +90,8 @@ fn login_timeout_is_extended_while_no_worker_is_available(driver: Reactor) {
 }
 
 fn idle_timeout_closes_conn_unless_it_pings(driver: Reactor) {
-    let harness = Harness::start(Settings { first_bytes_timeout_ms: 5_000, idle_timeout_ms: 5_000, ..settings(driver) });
+    let harness =
+        Harness::start(Settings { first_bytes_timeout_ms: 5_000, idle_timeout_ms: 5_000, ..settings(driver) });
     let mut client = Client::connect(harness.tcp_addr);
     client.send(&connect_frame("ann"));
     harness.accept_login(&harness.next_login());
@@ -95,7 +104,10 @@ fn idle_timeout_closes_conn_unless_it_pings(driver: Reactor) {
         client.socket.read_exact(&mut pong).unwrap();
         client.socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
         let read_error = client.socket.read(&mut pong).unwrap_err();
-        assert!(matches!(read_error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut), "{read_error}");
+        assert!(
+            matches!(read_error.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut),
+            "{read_error}"
+        );
         client.socket.set_read_timeout(Some(crate::harness::TIMEOUT)).unwrap();
     }
     assert!(client.read_to_end().is_empty());
@@ -107,7 +119,8 @@ fn process_pause_does_not_time_out_clients(driver: Reactor) {
     if !run_in_subprocess("timeouts::process_pause_does_not_time_out_clients", driver) {
         return;
     }
-    let harness = Harness::start(Settings { first_bytes_timeout_ms: 5_000, idle_timeout_ms: 5_000, ..settings(driver) });
+    let harness =
+        Harness::start(Settings { first_bytes_timeout_ms: 5_000, idle_timeout_ms: 5_000, ..settings(driver) });
     let mut client = Client::connect(harness.tcp_addr);
     client.send(&connect_frame("ann"));
     harness.accept_login(&harness.next_login());

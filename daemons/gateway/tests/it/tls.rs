@@ -73,8 +73,8 @@ pub(crate) fn logged_in(harness: &Harness) -> (Client<TlsStream>, wk_gateway::me
     (client, login)
 }
 
-/// In a reexec to a new gateway program, a connection with an incomplete first record is passed on, but a handshake in progress cannot be. So the
-/// gateway waits for such handshakes, and delays new ones.
+/// In a reexec to a new gateway program, a connection with an incomplete first record is passed on, but a handshake in
+/// progress cannot be. So the gateway waits for such handshakes, and delays new ones.
 fn reexec_drops_only_handshakes_in_progress(driver: Reactor) {
     let (from, to) = (Harness::start(settings(driver)), Harness::start(settings(driver)));
     let wait_for_bytes = |bytes: usize| from.wait_until(|| from.metrics.bytes_in.get() == bytes as u64);
@@ -88,8 +88,8 @@ fn reexec_drops_only_handshakes_in_progress(driver: Reactor) {
     let [mut quick, mut stuck] = [&TLS13, &TLS12].map(|version| connect(from.tls_addr, version));
     total_bytes += quick.socket.conn.write_tls(&mut quick.socket.sock).unwrap();
     total_bytes += stuck.socket.conn.write_tls(&mut stuck.socket.sock).unwrap();
-    // Wait for the server's response, which proves that the handshake has begun. The counter does not prove it, because it briefly includes handshakes
-    // that are being held back.
+    // Wait for the server's response, which proves that the handshake has begun. The counter does not prove it, because
+    // it briefly includes handshakes that are being held back.
     assert!([&quick, &stuck].iter().all(|client| client.socket.sock.peek(&mut [0]).unwrap() == 1));
     assert_eq!(from.shared.handshakes.in_progress(), 2);
     from.shared.handshakes.set_hold(true);
@@ -233,11 +233,13 @@ fn proxy_header_is_parsed_before_the_handshake(driver: Reactor) {
 }
 
 fn bad_handshakes_are_closed_without_affecting_others(driver: Reactor) {
-    let harness = Harness::start(Settings { first_bytes_timeout_ms: 5_000, handshake_timeout_ms: 7_000, ..settings(driver) });
+    let harness =
+        Harness::start(Settings { first_bytes_timeout_ms: 5_000, handshake_timeout_ms: 7_000, ..settings(driver) });
     let (mut good, _) = logged_in(&harness);
     let mut client_hello = Vec::new();
     session(&TLS13, &[]).write_tls(&mut client_hello).unwrap();
-    // The cases: plain HTTP, a wrong handshake message, half a ClientHello, a ClientHello with nothing after it, and no bytes at all.
+    // The cases: plain HTTP, a wrong handshake message, half a ClientHello, a ClientHello with nothing after it, and no
+    // bytes at all.
     let cases: [(&[u8], bool); 5] = [
         (b"GET / HTTP/1.1\r\n\r\n", true),
         (&[0x16, 3, 1, 0, 5, 9, 0, 0, 1, 7], true),
@@ -258,7 +260,9 @@ fn bad_handshakes_are_closed_without_affecting_others(driver: Reactor) {
         assert_eq!(good.read_frame(), [0x80]);
     }
     harness.wait_until(|| {
-        [CloseReason::TlsError, CloseReason::HandshakeTimeout].map(|reason| harness.metrics.closed.at(reason.index()).get()) == [2, 3]
+        [CloseReason::TlsError, CloseReason::HandshakeTimeout]
+            .map(|reason| harness.metrics.closed.at(reason.index()).get())
+            == [2, 3]
     });
     // A client that sends its handshake one byte at a time is also disconnected.
     let (start, mut slow) = (Instant::now(), Client::connect(harness.wss_addr));
@@ -279,7 +283,8 @@ fn bad_handshakes_are_closed_without_affecting_others(driver: Reactor) {
 fn many_handshakes_at_once_all_succeed(driver: Reactor) {
     let harness = Harness::start(settings(driver));
     // Send all ClientHellos before any client continues its handshake.
-    let mut clients: Vec<_> = (0..60).map(|n| connect(harness.tls_addr, if n % 2 == 0 { &TLS12 } else { &TLS13 })).collect();
+    let mut clients: Vec<_> =
+        (0..60).map(|n| connect(harness.tls_addr, if n % 2 == 0 { &TLS12 } else { &TLS13 })).collect();
     for client in &mut clients {
         client.socket.conn.write_tls(&mut client.socket.sock).unwrap();
     }

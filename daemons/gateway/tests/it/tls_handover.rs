@@ -19,7 +19,9 @@ on_both! {
 fn tls_clients_survive_repeated_reexecs(driver: Reactor) {
     let harnesses = [driver, other_driver(driver), driver].map(|driver| Harness::start(settings(driver)));
     let payload: Vec<u8> = (0_u32..3 << 18).flat_map(u32::to_be_bytes).collect();
-    let frame = |client: &mut Client<TlsStream>, is_ws: bool| if is_ws { client.read_ws_frame().1 } else { client.read_frame() };
+    let frame = |client: &mut Client<TlsStream>, is_ws: bool| {
+        if is_ws { client.read_ws_frame().1 } else { client.read_frame() }
+    };
     let framed = |is_ws: bool, frame: Vec<u8>| if is_ws { ws_frame(true, 2, &frame) } else { frame };
     let mut clients = Vec::new();
     for (is_ws, version) in [(false, &TLS12), (false, &TLS13), (true, &TLS12), (true, &TLS13)] {

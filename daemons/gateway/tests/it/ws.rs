@@ -39,8 +39,8 @@ fn logged_in(harness: &Harness) -> (Client, Login) {
 fn accepts_any_framing_and_sends_one_frame_per_message(driver: Reactor) {
     let harness = Harness::start(settings(driver));
     let (mut client, login) = logged_in(&harness);
-    // Send several protocol frames in one message, one frame split over two messages (the second with the text opcode), and a fragmented message with
-    // a PING between its fragments.
+    // Send several protocol frames in one message, one frame split over two messages (the second with the text opcode),
+    // and a fragmented message with a PING between its fragments.
     let split_frame = send_frame(3, b"split");
     let stream = [
         ws_frame(true, 2, &[send_frame(1, b"a"), send_frame(2, b"b")].concat()),
@@ -112,7 +112,8 @@ fn server_sends_close_frame_before_closing(driver: Reactor) {
     harness.wait_for_event(|e| matches!(e, Event::Drained(_)).then_some(()));
     harness.reactors.join();
     // An idle client is closed, both after and before its login.
-    let harness = Harness::start(Settings { first_bytes_timeout_ms: 5_000, idle_timeout_ms: 1_000, ..settings(driver) });
+    let harness =
+        Harness::start(Settings { first_bytes_timeout_ms: 5_000, idle_timeout_ms: 1_000, ..settings(driver) });
     let (mut client, _) = logged_in(&harness);
     expect_close(&mut client, 1000);
     assert_eq!(harness.next_close_reason(), CloseReason::IdleTimeout);
@@ -148,8 +149,13 @@ fn json_text_cannot_span_messages(driver: Reactor) {
 
 fn ping_replies_do_not_reset_the_idle_timeout(driver: Reactor) {
     // The long `linger_ms` keeps the socket open for the client's last PONG.
-    let limits =
-        Settings { first_bytes_timeout_ms: 5_000, ping_after_ms: 150, idle_timeout_ms: 7_000, linger_ms: 600_000, ..settings(driver) };
+    let limits = Settings {
+        first_bytes_timeout_ms: 5_000,
+        ping_after_ms: 150,
+        idle_timeout_ms: 7_000,
+        linger_ms: 600_000,
+        ..settings(driver)
+    };
     let harness = Harness::start(limits);
     let (start, mut pings) = (std::time::Instant::now(), 0);
     let (mut client, _) = logged_in(&harness);

@@ -31,5 +31,11 @@ async fn page(host: Host, _: Request) -> Result<Response> {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result {
     let config = Config { greeting: "You said:".into() };
-    Plugin::new("wk.plugin.echo").version("1.0.0").config(&config, &[]).receive(response).route("GET", "/", page).run().await
+    Plugin::new("wk.plugin.echo")
+        .version("1.0.0")
+        .config(&config, &[])
+        .receive(response)
+        .route("GET", "/", page)
+        .run()
+        .await
 }

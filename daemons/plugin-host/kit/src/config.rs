@@ -1,4 +1,5 @@
-//! Configuration of a plugin, which operators can edit. Its fields and defaults come from a value of the plugin's own type.
+//! Configuration of a plugin, which operators can edit. Its fields and defaults come from a value of the plugin's own
+//! type.
 
 use std::sync::Arc;
 
@@ -38,7 +39,9 @@ impl Config {
             Value::Bool(_) => Some("bool"),
             _ => None,
         };
-        let field = |(name, value)| Some(Field { name: String::clone(name), kind: kind(name, value)?.to_owned(), label: name.clone() });
+        let field = |(name, value)| {
+            Some(Field { name: String::clone(name), kind: kind(name, value)?.to_owned(), label: name.clone() })
+        };
         Template { fields: self.default.as_object().into_iter().flatten().filter_map(field).collect() }
     }
 
@@ -70,7 +73,8 @@ mod tests {
 
     #[test]
     fn merges_valid_values_into_defaults() {
-        let config = Config::of(&TestConfig { name: "Ann".into(), key: String::new(), tries: 3, loud: false }, &["key"]);
+        let config =
+            Config::of(&TestConfig { name: "Ann".into(), key: String::new(), tries: 3, loud: false }, &["key"]);
         let kinds: Vec<_> = config.template().fields.into_iter().map(|field| (field.name, field.kind)).collect();
         let kinds: Vec<_> = kinds.iter().map(|(name, kind)| (name.as_str(), kind.as_str())).collect();
         assert_eq!(kinds, [("key", "secret"), ("loud", "bool"), ("name", "string"), ("tries", "number")]);

@@ -108,7 +108,8 @@ pub(crate) fn request(id: u64, path: &str, body: &[u8]) -> Bytes {
     frame(REQUEST, id, body, |out| put_text(out, path))
 }
 
-/// Creates a response frame. `status` is 0 for success, 1 for an error, and 2 for an unknown path. With 1 and 2, the body is an error text.
+/// Creates a response frame. `status` is 0 for success, 1 for an error, and 2 for an unknown path. With 1 and 2, the
+/// body is an error text.
 pub(crate) fn response(id: u64, status: u8, body: &[u8]) -> Bytes {
     frame(RESPONSE, id, body, |out| {
         out.put_u8(status);
@@ -142,11 +143,16 @@ mod tests {
     /// The test vectors are frames that were recorded from plugins built with the Go kit.
     #[test]
     fn frames_match_protocol_vectors() {
-        let vectors: serde_json::Value = serde_json::from_str(include_str!("../../testdata/protocol/vectors.json")).unwrap();
+        let vectors: serde_json::Value =
+            serde_json::from_str(include_str!("../../testdata/protocol/vectors.json")).unwrap();
         let frame = |name: &str| {
             let found = vectors["frames"].as_array().unwrap().iter().find(|frame| frame["name"] == name).unwrap();
-            let digits: Vec<u8> =
-                found["frame_hex"].as_str().unwrap().chars().map(|c| c.to_digit(16).unwrap().try_into().unwrap()).collect();
+            let digits: Vec<u8> = found["frame_hex"]
+                .as_str()
+                .unwrap()
+                .chars()
+                .map(|c| c.to_digit(16).unwrap().try_into().unwrap())
+                .collect();
             digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<u8>>()
         };
         assert_eq!(connect(1, "wk.plugin.hello"), frame("connect_hello"));
@@ -159,7 +165,10 @@ mod tests {
         assert_eq!(take(&mut bytes).unwrap(), Some(Frame::Other));
         assert_eq!(take(&mut bytes).unwrap(), None);
         bytes.unsplit(last_byte);
-        assert_eq!(take(&mut bytes).unwrap(), Some(Frame::Request { id: 7, path: "/stop".into(), body: Bytes::from_static(b"x") }));
+        assert_eq!(
+            take(&mut bytes).unwrap(),
+            Some(Frame::Request { id: 7, path: "/stop".into(), body: Bytes::from_static(b"x") })
+        );
         assert!(take(&mut BytesMut::from(b"GET / HTTP".as_slice())).is_err());
     }
 }

@@ -65,7 +65,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Host {
     pub(crate) fn new(config: Value, folder: PathBuf) -> Self {
         let (out, waiting) = (Mutex::default(), Mutex::default());
-        Self(Arc::new(State { ids: AtomicU64::new(1), out, waiting, config: Mutex::new(config), folder: Mutex::new(folder) }))
+        Self(Arc::new(State {
+            ids: AtomicU64::new(1),
+            out,
+            waiting,
+            config: Mutex::new(config),
+            folder: Mutex::new(folder),
+        }))
     }
 
     /// Sends any request of the protocol to the server.
@@ -99,7 +105,8 @@ impl Host {
         let from_uid = message.to_uid.clone();
         let channel_id = message.answer_to();
         let channel_type = message.channel_type;
-        self.send(&Sending { from_uid, channel_id, channel_type, payload: text_payload(text), ..Sending::default() }).await
+        self.send(&Sending { from_uid, channel_id, channel_type, payload: text_payload(text), ..Sending::default() })
+            .await
     }
 
     /// Answers a message with a text that is sent in pieces.
@@ -110,7 +117,8 @@ impl Host {
         let from_uid = message.to_uid.clone();
         let channel_id = message.answer_to();
         let channel_type = message.channel_type;
-        let first_message = Sending { from_uid, channel_id, channel_type, payload: text_payload(""), ..Sending::default() };
+        let first_message =
+            Sending { from_uid, channel_id, channel_type, payload: text_payload(""), ..Sending::default() };
         let response: StreamNo = self.call("/stream/open", &first_message).await?;
         let template = Piece {
             stream_no: response.stream_no,
@@ -122,8 +130,8 @@ impl Host {
         Ok(Stream { host: self.clone(), of: template, open: true })
     }
 
-    /// Returns the current configuration. `None`: it cannot be deserialized as `T`, which should be the type that was given to
-    /// [`crate::Plugin::config`].
+    /// Returns the current configuration. `None`: it cannot be deserialized as `T`, which should be the type that was
+    /// given to [`crate::Plugin::config`].
     #[must_use]
     pub fn config<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_value(lock(&self.0.config).clone()).ok()
@@ -146,7 +154,8 @@ impl Host {
     }
 
     pub(crate) fn answered(&self, id: u64, status: u8, body: Bytes) {
-        let response = if status == 0 { Ok(body) } else { Err(Error::Refused(String::from_utf8_lossy(&body).into_owned())) };
+        let response =
+            if status == 0 { Ok(body) } else { Err(Error::Refused(String::from_utf8_lossy(&body).into_owned())) };
         if let Some(response_tx) = lock(&self.0.waiting).remove(&id) {
             // The error is ignored: the caller may have given up.
             response_tx.send(response).ok();

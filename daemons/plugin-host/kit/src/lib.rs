@@ -1,5 +1,5 @@
-//! Kit for WuKongIM plugins: programs that read messages, answer users, and add routes to the HTTP API. Plugins that use it run with this server and
-//! with the original WuKongIM server, which is written in Go.
+//! Kit for WuKongIM plugins: programs that read messages, answer users, and add routes to the HTTP API. Plugins that
+//! use it run with this server and with the original WuKongIM server, which is written in Go.
 //!
 //! ```no_run
 //! use wk_plugin::{Host, Plugin, RecvPacket, Result};
@@ -101,7 +101,8 @@ macro_rules! handlers {
 }
 
 impl Plugin {
-    /// Creates a plugin without handlers. `plugin_no` is its id, such as `com.example.echo`, and must be unique among all plugins.
+    /// Creates a plugin without handlers. `plugin_no` is its id, such as `com.example.echo`, and must be unique among
+    /// all plugins.
     #[must_use]
     pub fn new(plugin_no: &str) -> Self {
         let (config, handlers) = Default::default();
@@ -120,22 +121,23 @@ impl Plugin {
         Self { priority, ..self }
     }
 
-    /// Sets the socket of the host and the folder for the plugin's data. By default they are taken from the command line.
+    /// Sets the socket of the host and the folder for the plugin's data. By default they are taken from the command
+    /// line.
     #[must_use]
     pub fn place(self, socket: impl Into<PathBuf>, folder: impl Into<PathBuf>) -> Self {
         Self { place: Some((socket.into(), folder.into())), ..self }
     }
 
-    /// Sets the configuration that operators can edit. Its fields and initial values are those of `default`. [`Host::config`] returns the current
-    /// values. The values of fields in `secrets` are never shown.
+    /// Sets the configuration that operators can edit. Its fields and initial values are those of `default`.
+    /// [`Host::config`] returns the current values. The values of fields in `secrets` are never shown.
     #[must_use]
     pub fn config<T: Serialize + DeserializeOwned>(mut self, default: &T, secrets: &[&str]) -> Self {
         self.config = Config::of(default, secrets);
         self
     }
 
-    /// Adds a handler for requests to `/plugins/<no><path>`. A path segment such as `:name` matches any non-empty segment. The handler finds the
-    /// matched text in [`Request::query`], under the key `name`.
+    /// Adds a handler for requests to `/plugins/<no><path>`. A path segment such as `:name` matches any non-empty
+    /// segment. The handler finds the matched text in [`Request::query`], under the key `name`.
     #[must_use]
     pub fn route<F, R>(mut self, method: &str, path: &str, handle: F) -> Self
     where
@@ -147,13 +149,14 @@ impl Plugin {
     }
 
     handlers! {
-        /// Sets the handler that is called for each message before it is stored. It can change the payload, or refuse the message by setting a
-        /// `reason` other than 0 or 1.
+        /// Sets the handler that is called for each message before it is stored. It can change the payload, or refuse
+        /// the message by setting a `reason` other than 0 or 1.
         send(SendPacket) -> SendPacket;
-        /// Sets the handler that is called for stored messages, in order. If it fails, this server sends the same messages again. The original server
-        /// does not.
+        /// Sets the handler that is called for stored messages, in order. If it fails, this server sends the same
+        /// messages again. The original server does not.
         persist_after(Vec<Stored>) -> ();
-        /// Sets the handler that is called for messages to users who are bound to the plugin, so that the plugin can answer for them.
+        /// Sets the handler that is called for messages to users who are bound to the plugin, so that the plugin can
+        /// answer for them.
         receive(RecvPacket) -> ();
         /// Sets the handler that is called once, before all other handlers. If it fails, it is called again.
         setup(()) -> ();
@@ -166,7 +169,8 @@ impl Plugin {
     /// Runs until the host or the operator ends the plugin.
     ///
     /// # Errors
-    /// The signal handlers cannot be installed, or the `stop` handler fails. An unavailable host is not an error: the plugin keeps trying to connect.
+    /// The signal handlers cannot be installed, or the `stop` handler fails. An unavailable host is not an error: the
+    /// plugin keeps trying to connect.
     pub async fn run(self) -> Result {
         run::run(self).await
     }

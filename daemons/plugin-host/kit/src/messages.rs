@@ -1,4 +1,5 @@
-//! Protobuf messages between plugins and their host. The field numbers are the same as in the Go kit, which most plugins use.
+//! Protobuf messages between plugins and their host. The field numbers are the same as in the Go kit, which most
+//! plugins use.
 
 use std::collections::HashMap;
 

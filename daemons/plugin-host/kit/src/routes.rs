@@ -17,8 +17,11 @@ impl Routes {
     }
 
     pub(crate) async fn response(&self, host: Host, mut request: Request) -> Result<Response> {
-        let matching: Vec<_> =
-            self.0.iter().filter_map(|(method, path, handle)| Some((method, parts(path, &request.path)?, handle))).collect();
+        let matching: Vec<_> = self
+            .0
+            .iter()
+            .filter_map(|(method, path, handle)| Some((method, parts(path, &request.path)?, handle)))
+            .collect();
         let text = |text: &str| Response::new("text/plain; charset=utf-8", text);
         match matching.iter().find(|(method, ..)| **method == request.method) {
             Some((_, params, handle)) => {
@@ -31,7 +34,8 @@ impl Routes {
     }
 }
 
-/// Matches a path against a pattern. Returns the name and the matched text for each `:name` segment. `None`: the path does not match.
+/// Matches a path against a pattern. Returns the name and the matched text for each `:name` segment. `None`: the path
+/// does not match.
 fn parts(pattern: &str, path: &str) -> Option<Vec<(String, String)>> {
     let mut expected = pattern.split('/');
     let mut actual = path.split('/');

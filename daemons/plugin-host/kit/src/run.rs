@@ -64,7 +64,8 @@ fn place(args: impl Iterator<Item = String>) -> (PathBuf, PathBuf) {
     let mut folder = PathBuf::from(".");
     let mut args = args;
     while let Some(arg) = args.next() {
-        let (name, value) = arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value.to_owned())));
+        let (name, value) =
+            arg.split_once('=').map_or((arg.as_str(), None), |(name, value)| (name, Some(value.to_owned())));
         match name.trim_start_matches('-') {
             "socket" => socket = value.or_else(|| args.next()).unwrap_or_default().into(),
             "sandbox" => folder = value.or_else(|| args.next()).unwrap_or_default().into(),
@@ -84,7 +85,10 @@ struct Life {
 impl Life {
     async fn keep_connected(&self, socket: &Path) {
         // A socket in the abstract namespace has a name that begins with `@`, and no file.
-        let address = socket.to_str().and_then(|text| text.strip_prefix('@')).map_or(socket.to_owned(), |name| format!("\0{name}").into());
+        let address = socket
+            .to_str()
+            .and_then(|text| text.strip_prefix('@'))
+            .map_or(socket.to_owned(), |name| format!("\0{name}").into());
         let (mut backoff, mut is_set_up) = (PAUSES.0, false);
         loop {
             if let Ok(stream) = UnixStream::connect(&address).await {
@@ -134,7 +138,8 @@ impl Life {
                         out.send(Bytes::from_static(&HEARTBEAT)).await.ok();
                         heartbeat_at = Instant::now() + BEAT_EVERY;
                     }
-                    () = async { registration.as_mut().expect("checked by the guard").await }, if registration.is_some() => registration = None,
+                    () = async { registration.as_mut().expect("checked by the guard").await },
+                        if registration.is_some() => registration = None,
                 }
                 while let Some(frame) = frame::take(&mut bytes)? {
                     self.hear(frame, &out, &mut lanes)?;
@@ -148,7 +153,8 @@ impl Life {
         }
     }
 
-    /// Registers the plugin, and retries until that succeeds. After the first registration it also calls the setup handler.
+    /// Registers the plugin, and retries until that succeeds. After the first registration it also calls the setup
+    /// handler.
     async fn register(&self, is_set_up: &mut bool) {
         let Plugin { no: plugin_no, version, priority, config, does: handlers, .. } = &self.plugin;
         let name = std::env::current_exe().ok().and_then(|exe| Some(exe.file_name()?.to_string_lossy().into_owned()));
@@ -174,7 +180,8 @@ impl Life {
                     };
                     match setup_error {
                         None => {
-                            // The host waits for this line before it calls the plugin, or until the warm-up time has passed.
+                            // The host waits for this line before it calls the plugin, or until the warm-up time has
+                            // passed.
                             say(&format!("{plugin_no}: auth success"));
                             if config_changed && *is_set_up {
                                 self.tell_configured();
@@ -194,7 +201,9 @@ impl Life {
 
     fn configure(&self, json: &[u8]) -> std::result::Result<(), String> {
         let config = self.plugin.config.with(json);
-        config.map(|config| self.host.configured(config)).inspect_err(|err| say(&format!("the configuration was rejected: {err}")))
+        config
+            .map(|config| self.host.configured(config))
+            .inspect_err(|err| say(&format!("the configuration was rejected: {err}")))
     }
 
     fn tell_configured(&self) {
@@ -221,8 +230,8 @@ impl Life {
         Ok(())
     }
 
-    /// Runs the handler of a request in a separate task, so that a panic ends only this task. `reply_to` has the id of the request and the queue for
-    /// its response. It is `None` if the host expects no response.
+    /// Runs the handler of a request in a separate task, so that a panic ends only this task. `reply_to` has the id of
+    /// the request and the queue for its response. It is `None` if the host expects no response.
     fn serve(&self, path: &str, body: Bytes, reply_to: Option<(u64, mpsc::Sender<Bytes>)>, lanes: &mut Lanes) {
         let (lane, work) = match path {
             "/stop" => (None, Some(nothing())),
@@ -270,10 +279,12 @@ impl Life {
     }
 }
 
-/// A *lane* is a sequence of tasks that must run in order. For each lane, this map has a receiver that completes when the lane's last task has ended.
+/// A *lane* is a sequence of tasks that must run in order. For each lane, this map has a receiver that completes when
+/// the lane's last task has ended.
 type Lanes = HashMap<String, oneshot::Receiver<()>>;
 
-/// Adds a task to a lane. Returns a receiver that completes when the previous task has ended, and a sender that the new task must drop when it ends.
+/// Adds a task to a lane. Returns a receiver that completes when the previous task has ended, and a sender that the new
+/// task must drop when it ends.
 fn take_turn(lanes: &mut Lanes, lane: String) -> (oneshot::Receiver<()>, oneshot::Sender<()>) {
     lanes.retain(|_, last| matches!(last.try_recv(), Err(oneshot::error::TryRecvError::Empty)));
     let (done_tx, done_rx) = oneshot::channel();
@@ -299,8 +310,8 @@ impl Does {
         implemented.into_iter().filter(|(_, implemented)| *implemented).map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// Returns the lane of a request, and the future that handles it. Requests in the same lane are handled in order. The future is `None` if the
-    /// plugin has no handler for the request, or if the request cannot be decoded.
+    /// Returns the lane of a request, and the future that handles it. Requests in the same lane are handled in order.
+    /// The future is `None` if the plugin has no handler for the request, or if the request cannot be decoded.
     fn work(&self, host: &Host, path: &str, body: Bytes) -> (Option<String>, Option<Answer<Bytes>>) {
         let host = host.clone();
         match path {
@@ -324,7 +335,12 @@ impl Does {
             }
             "/plugin/route" => {
                 let routes = self.routes.clone();
-                (None, Some(Box::pin(async move { Ok(routes.response(host, Request::decode(body)?).await?.encode_to_vec().into()) })))
+                (
+                    None,
+                    Some(Box::pin(async move {
+                        Ok(routes.response(host, Request::decode(body)?).await?.encode_to_vec().into())
+                    })),
+                )
             }
             _ => (None, None),
         }

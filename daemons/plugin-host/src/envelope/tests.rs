@@ -12,7 +12,8 @@ fn vectors() -> Value {
 }
 
 fn decode_hex(text: &Value) -> Bytes {
-    let digits: Vec<u8> = text.as_str().unwrap().chars().map(|c| u8::try_from(c.to_digit(16).unwrap()).unwrap()).collect();
+    let digits: Vec<u8> =
+        text.as_str().unwrap().chars().map(|c| u8::try_from(c.to_digit(16).unwrap()).unwrap()).collect();
     digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<_>>().into()
 }
 

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::{CRASH_LOOP_BACKOFF, CRASH_WINDOW, CRASHES_MAX, HEALTHY_AFTER, RESTART_BACKOFF_MAX, RESTART_BACKOFF_MIN};
+use crate::limits::{
+    CRASH_LOOP_BACKOFF, CRASH_WINDOW, CRASHES_MAX, HEALTHY_AFTER, RESTART_BACKOFF_MAX, RESTART_BACKOFF_MIN,
+};
 
 /// Times of a program's recent crashes, and the delay before its next restart.
 #[derive(Debug)]
@@ -20,8 +22,8 @@ impl Default for RestartBackoff {
 }
 
 impl RestartBackoff {
-    /// Records that the process has ended by itself. `uptime`: how long it ran. Returns the delay before the restart, and whether this is a crash
-    /// loop.
+    /// Records that the process has ended by itself. `uptime`: how long it ran. Returns the delay before the restart,
+    /// and whether this is a crash loop.
     pub(crate) fn record_crash(&mut self, uptime: Duration, now: Instant) -> (Duration, bool) {
         if uptime >= HEALTHY_AFTER {
             self.next_delay = RESTART_BACKOFF_MIN;

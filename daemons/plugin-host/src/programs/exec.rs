@@ -1,5 +1,6 @@
-//! Starts the process of a plugin. The host starts its own program as a helper, which prepares the process and then executes the plugin. So the
-//! preparation runs as ordinary code. It would not be safe to run it between `fork` and `exec`.
+//! Starts the process of a plugin. The host starts its own program as a helper, which prepares the process and then
+//! executes the plugin. So the preparation runs as ordinary code. It would not be safe to run it between `fork` and
+//! `exec`.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
@@ -7,7 +8,9 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
-use landlock::{ABI, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError};
+use landlock::{
+    ABI, AccessFs, CompatLevel, Compatible, PathBeneath, PathFd, Ruleset, RulesetAttr, RulesetCreatedAttr, RulesetError,
+};
 use rustix::process::{Signal, getppid, nice, set_parent_process_death_signal};
 use wk_config::Env;
 use wk_types::Exit;
@@ -15,8 +18,15 @@ use wk_types::Exit;
 use crate::limits::PLUGIN_NICE_VALUE;
 
 /// Environment variables that a daemon gets from its supervisor or from systemd, and that plugins must not see.
-const DAEMON_ENV_VARS: [&str; 7] =
-    ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES", "CREDENTIALS_DIRECTORY"];
+const DAEMON_ENV_VARS: [&str; 7] = [
+    "NOTIFY_SOCKET",
+    "WATCHDOG_USEC",
+    "WATCHDOG_PID",
+    "LISTEN_FDS",
+    "LISTEN_PID",
+    "LISTEN_FDNAMES",
+    "CREDENTIALS_DIRECTORY",
+];
 
 /// Command line of the helper process that executes a plugin.
 #[derive(Debug, Clone, clap::Args)]
@@ -62,10 +72,12 @@ impl ExecArgs {
     }
 }
 
-/// Limits the write access of this process to one folder. If the kernel does not support Landlock, the process can write wherever its user can.
+/// Limits the write access of this process to one folder. If the kernel does not support Landlock, the process can
+/// write wherever its user can.
 fn restrict_writes(folder: &Path) -> Result<(), RulesetError> {
     let write_access = AccessFs::from_write(ABI::V3);
-    let mut ruleset = Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(write_access)?.create()?;
+    let mut ruleset =
+        Ruleset::default().set_compatibility(CompatLevel::BestEffort).handle_access(write_access)?.create()?;
     for (path, rights) in [(folder, write_access), (Path::new("/dev/null"), AccessFs::WriteFile.into())] {
         if let Ok(path) = PathFd::new(path) {
             ruleset = ruleset.add_rule(PathBeneath::new(path, rights))?;
@@ -89,8 +101,9 @@ pub(crate) struct SpawnSpec<'a> {
 }
 
 impl SpawnSpec<'_> {
-    /// Returns the command. Spawn it on the main thread, because the kernel kills the plugin when the spawning thread ends. The plugin runs in its
-    /// data folder, in its own process group, and without the daemon's own environment variables.
+    /// Returns the command. Spawn it on the main thread, because the kernel kills the plugin when the spawning thread
+    /// ends. The plugin runs in its data folder, in its own process group, and without the daemon's own environment
+    /// variables.
     pub(crate) fn command(&self, inherited_env: &Env) -> tokio::process::Command {
         // This path also works after an upgrade has replaced the file.
         let mut command = Command::new("/proc/self/exe");
@@ -99,7 +112,9 @@ impl SpawnSpec<'_> {
             command.arg("--writes").arg(folder);
         }
         command.arg("--").arg(self.program).args(["--socket", self.socket, "--sandbox"]).arg(self.data_dir);
-        for (name, _) in inherited_env.iter().filter(|(name, _)| name.starts_with("WK_") || DAEMON_ENV_VARS.contains(name)) {
+        for (name, _) in
+            inherited_env.iter().filter(|(name, _)| name.starts_with("WK_") || DAEMON_ENV_VARS.contains(name))
+        {
             command.env_remove(name);
         }
         command.env("TMPDIR", self.data_dir).envs(self.env.iter().map(|(name, value)| (name, value)));

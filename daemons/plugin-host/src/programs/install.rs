@@ -17,7 +17,10 @@ use crate::limits::{INSTALL_CONNECT_TIMEOUT, INSTALL_REDIRECTS_MAX, INSTALL_TIME
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InstallError {
     /// The text does not repeat the address, which may contain a password.
-    #[error("expected http://… or https://… with the name of a program at its end, such as wk.plugin.search-${{os}}-${{arch}}.wkp")]
+    #[error(
+        "expected http://… or https://… with the name of a program at its end, such as \
+         wk.plugin.search-${{os}}-${{arch}}.wkp"
+    )]
     BadUrl,
     #[error("it cannot be fetched {mode}: {}", error_chain(.err))]
     Http { mode: ConnectMode, err: reqwest::Error },
@@ -57,7 +60,8 @@ impl std::fmt::Display for ConnectMode {
     fn fmt(&self, fragment: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Proxy(name) => write!(fragment, "through the proxy that {name} in plugin.env names"),
-            Self::Direct => fragment.write_str("without a proxy (if there is one, name it: plugin.env: [HTTPS_PROXY=http://proxy:3128])"),
+            Self::Direct => fragment
+                .write_str("without a proxy (if there is one, name it: plugin.env: [HTTPS_PROXY=http://proxy:3128])"),
         }
     }
 }
@@ -70,7 +74,8 @@ fn first_env_var<'e>(env: &'e [(String, String)], names: &[&str]) -> Option<(&'e
 
 /// Returns the proxy variable that applies to a URL scheme, and its value.
 fn proxy_for<'e>(env: &'e [(String, String)], scheme: &str) -> Option<(&'e str, &'e str)> {
-    let names: &[&str] = if scheme == "https" { &["https_proxy", "HTTPS_PROXY"] } else { &["http_proxy", "HTTP_PROXY"] };
+    let names: &[&str] =
+        if scheme == "https" { &["https_proxy", "HTTPS_PROXY"] } else { &["http_proxy", "HTTP_PROXY"] };
     first_env_var(env, names).or_else(|| first_env_var(env, &["all_proxy", "ALL_PROXY"]))
 }
 
@@ -101,20 +106,29 @@ impl ProgramSource {
             address = address.replace(placeholder, value);
         }
         let mut url = Url::parse(&address).map_err(|_| InstallError::BadUrl)?;
-        let checksum = url.fragment().and_then(|fragment| fragment.strip_prefix("sha256=")).map(str::to_ascii_lowercase);
+        let checksum =
+            url.fragment().and_then(|fragment| fragment.strip_prefix("sha256=")).map(str::to_ascii_lowercase);
         url.set_fragment(None);
         let name = url.path_segments().and_then(Iterator::last).unwrap_or_default().to_owned();
         let is_valid_name = name.ends_with(PROGRAM_EXTENSION) && !name.starts_with('.') && !name.contains('%');
-        if matches!(url.scheme(), "http" | "https") && is_valid_name { Ok(Self { url, name, checksum }) } else { Err(InstallError::BadUrl) }
+        if matches!(url.scheme(), "http" | "https") && is_valid_name {
+            Ok(Self { url, name, checksum })
+        } else {
+            Err(InstallError::BadUrl)
+        }
     }
 }
 
 /// Number of the next temporary file.
 static NEXT_TEMP_ID: AtomicU32 = AtomicU32::new(0);
 
-/// Downloads a program into `folder`. The file appears only when it is complete and verified, and then replaces one with the same name. `env`:
-/// environment variables of plugins, which may name a proxy.
-pub(crate) async fn install(source: &ProgramSource, folder: &Path, env: &[(String, String)]) -> Result<(), InstallError> {
+/// Downloads a program into `folder`. The file appears only when it is complete and verified, and then replaces one
+/// with the same name. `env`: environment variables of plugins, which may name a proxy.
+pub(crate) async fn install(
+    source: &ProgramSource,
+    folder: &Path,
+    env: &[(String, String)],
+) -> Result<(), InstallError> {
     // Each download has its own temporary file, because the same program may be downloaded twice at the same time.
     let temp_path = folder.join(format!(".{}.{}.tmp", source.name, NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)));
     let result = download(source, &temp_path, env).await;
@@ -128,7 +142,8 @@ pub(crate) async fn install(source: &ProgramSource, folder: &Path, env: &[(Strin
 }
 
 async fn download(source: &ProgramSource, temp_path: &Path, env: &[(String, String)]) -> Result<(), InstallError> {
-    let mode = proxy_for(env, source.url.scheme()).map_or(ConnectMode::Direct, |(name, _)| ConnectMode::Proxy(name.to_owned()));
+    let mode = proxy_for(env, source.url.scheme())
+        .map_or(ConnectMode::Direct, |(name, _)| ConnectMode::Proxy(name.to_owned()));
     // Remove the URL from the error, because it may contain a secret.
     let to_error = |err: reqwest::Error| InstallError::Http { mode: mode.clone(), err: err.without_url() };
     // The error is ignored: it means that a provider is already installed.
@@ -181,8 +196,10 @@ async fn download(source: &ProgramSource, temp_path: &Path, env: &[(String, Stri
 }
 
 fn client_builder(proxies: &[Proxy]) -> ClientBuilder {
-    let builder =
-        Client::builder().connect_timeout(INSTALL_CONNECT_TIMEOUT).timeout(INSTALL_TIMEOUT).redirect(Policy::custom(redirect_policy));
+    let builder = Client::builder()
+        .connect_timeout(INSTALL_CONNECT_TIMEOUT)
+        .timeout(INSTALL_TIMEOUT)
+        .redirect(Policy::custom(redirect_policy));
     proxies.iter().cloned().fold(builder, ClientBuilder::proxy)
 }
 
@@ -191,7 +208,11 @@ fn redirect_policy(attempt: Attempt<'_>) -> Action {
     if is_tls_downgrade(attempt.previous(), attempt.url()) {
         return attempt.error("the server redirects from https to http, where anybody could change the program");
     }
-    if attempt.previous().len() > INSTALL_REDIRECTS_MAX { attempt.error("too many redirects") } else { attempt.follow() }
+    if attempt.previous().len() > INSTALL_REDIRECTS_MAX {
+        attempt.error("too many redirects")
+    } else {
+        attempt.follow()
+    }
 }
 
 fn is_tls_downgrade(previous: &[Url], next: &Url) -> bool {
@@ -201,7 +222,8 @@ fn is_tls_downgrade(previous: &[Url], next: &Url) -> bool {
 /// Size of an ELF header up to and including the field `e_machine`. Unit: bytes.
 const ELF_HEADER_BYTES: usize = 20;
 
-/// True if `header` is the start of an ELF file for this machine's processor. The field `e_machine` is read in the native byte order.
+/// True if `header` is the start of an ELF file for this machine's processor. The field `e_machine` is read in the
+/// native byte order.
 fn is_native_elf(header: &[u8]) -> bool {
     let expected: u16 = match host_platform().1 {
         "amd64" => 62,
@@ -223,15 +245,25 @@ mod tests {
         assert_eq!(source.url.as_str(), format!("https://h/a/wk.plugin.x-{os}-{arch}.wkp?v=1"));
         assert_eq!(source.checksum.as_deref(), Some("ab"));
         assert_eq!(ProgramSource::parse("http://h/x-$os-$arch.wkp").unwrap().name, format!("x-{os}-{arch}.wkp"));
-        for bad in ["", "x.wkp", "ftp://h/x.wkp", "http://h/x", "http://h/.x.wkp", "http://h/a%2Fx.wkp", "http://h/x.wkp/", "file:///x.wkp"]
-        {
+        for bad in [
+            "",
+            "x.wkp",
+            "ftp://h/x.wkp",
+            "http://h/x",
+            "http://h/.x.wkp",
+            "http://h/a%2Fx.wkp",
+            "http://h/x.wkp/",
+            "file:///x.wkp",
+        ] {
             assert!(ProgramSource::parse(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn selects_proxy_from_env_vars() {
-        let env = |pairs: &[(&str, &str)]| pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect::<Vec<_>>();
+        let env = |pairs: &[(&str, &str)]| {
+            pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect::<Vec<_>>()
+        };
         let vars = env(&[("ALL_PROXY", "http://all"), ("HTTPS_PROXY", " http://tls "), ("HTTP_PROXY", "")]);
         assert_eq!(proxy_for(&vars, "https"), Some(("HTTPS_PROXY", "http://tls")));
         assert_eq!(proxy_for(&vars, "http"), Some(("ALL_PROXY", "http://all")));

@@ -1,4 +1,5 @@
-//! Keeps the list of all programs in the plugin folder, and starts, stops, installs and removes them for the host and for operators.
+//! Keeps the list of all programs in the plugin folder, and starts, stops, installs and removes them for the host and
+//! for operators.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -37,11 +38,17 @@ pub(crate) struct ProgramManager {
 
 impl ProgramManager {
     pub(crate) fn new(config: ProgramsConfig) -> Self {
-        Self { config, programs: Mutex::default(), download_errors: Mutex::default(), tasks: TaskTracker::new(), host: OnceLock::new() }
+        Self {
+            config,
+            programs: Mutex::default(),
+            download_errors: Mutex::default(),
+            tasks: TaskTracker::new(),
+            host: OnceLock::new(),
+        }
     }
 
-    /// Downloads missing programs from `urls`, and runs all programs in the folder. With `keep_watching` it also runs programs that are added later.
-    /// Never returns.
+    /// Downloads missing programs from `urls`, and runs all programs in the folder. With `keep_watching` it also runs
+    /// programs that are added later. Never returns.
     pub(crate) async fn run(self: &Arc<Self>, host: Host, socket: String, keep_watching: bool, urls: &[String]) {
         if let Err(err) = fs::create_dir_all(&self.config.programs_dir).await {
             tracing::error!(folder = %self.config.programs_dir.display(), %err, "the folder of plugins cannot be made");
@@ -66,7 +73,9 @@ impl ProgramManager {
         let mut programs = self.programs.lock();
         match change {
             FileChange::Updated(name, meta) => match programs.get(&name) {
-                Some(program) => program.desired.send_modify(|desired| (desired.file_meta, desired.blocked_reason) = (Some(meta), None)),
+                Some(program) => program
+                    .desired
+                    .send_modify(|desired| (desired.file_meta, desired.blocked_reason) = (Some(meta), None)),
                 None => drop(programs.insert(name.clone(), self.spawn_runner(runner, name, meta))),
             },
             FileChange::Removed(name) => {
@@ -99,8 +108,8 @@ impl ProgramManager {
         let is_finished = program.desired.borrow().file_meta.is_none();
         if is_finished {
             programs.remove(&program.name);
-            // Programs that were blocked because they have the same `plugin_no` as this one can start now. If they had been released before this
-            // process ended, they would have been blocked again.
+            // Programs that were blocked because they have the same `plugin_no` as this one can start now. If they had
+            // been released before this process ended, they would have been blocked again.
             for program in programs.values() {
                 program.desired.send_if_modified(|desired| desired.blocked_reason.take().is_some());
             }
@@ -127,28 +136,37 @@ impl ProgramManager {
         }
     }
 
-    /// Returns the program of a plugin, by `plugin_no` or by file name. If the program has not registered since the start of the host, its file name
-    /// is taken from the record of the plugin.
+    /// Returns the program of a plugin, by `plugin_no` or by file name. If the program has not registered since the
+    /// start of the host, its file name is taken from the record of the plugin.
     fn find(&self, plugin_no: &str) -> Option<Arc<Program>> {
-        let file = self.host.get().and_then(|host| host.registry().get(plugin_no).map(|plugin| plugin.record.name.clone()));
+        let file =
+            self.host.get().and_then(|host| host.registry().get(plugin_no).map(|plugin| plugin.record.name.clone()));
         let programs = self.programs.lock();
         let has_plugin_no = |program: &&Arc<Program>| program.plugin_no().as_deref() == Some(plugin_no);
         let unregistered = |file: &String| programs.get(file).filter(|program| program.plugin_no().is_none());
-        programs.values().find(has_plugin_no).or_else(|| programs.get(plugin_no)).or_else(|| file.as_ref().and_then(unregistered)).cloned()
+        programs
+            .values()
+            .find(has_plugin_no)
+            .or_else(|| programs.get(plugin_no))
+            .or_else(|| file.as_ref().and_then(unregistered))
+            .cloned()
     }
 
     fn find_by_pid(&self, pid: u32) -> Option<Arc<Program>> {
         let leader = proc::group_leader(pid);
-        let is_match = |program: &&Arc<Program>| program.pid().is_some_and(|program_pid| program_pid == pid || Some(program_pid) == leader);
+        let is_match = |program: &&Arc<Program>| {
+            program.pid().is_some_and(|program_pid| program_pid == pid || Some(program_pid) == leader)
+        };
         self.programs.lock().values().find(is_match).cloned()
     }
 
-    /// Returns the data folders of a plugin. One is named after its `plugin_no`. The other is named after its file, and was used before the first
-    /// registration. The second folder is omitted if another plugin may use it.
+    /// Returns the data folders of a plugin. One is named after its `plugin_no`. The other is named after its file, and
+    /// was used before the first registration. The second folder is omitted if another plugin may use it.
     fn data_dirs(&self, plugin_no: &str, file: Option<&str>) -> Vec<PathBuf> {
         let mut names = vec![plugin_no];
         if let Some((file, stem)) = file.map(|file| (file, scanner::stem(file))) {
-            let used_by_program = self.programs.lock().keys().any(|other| other != file && scanner::stem(other) == stem);
+            let used_by_program =
+                self.programs.lock().keys().any(|other| other != file && scanner::stem(other) == stem);
             let used_by_plugin = self.host.get().is_some_and(|host| host.registry().get(stem).is_some());
             names.extend((stem != plugin_no && !used_by_program && !used_by_plugin).then_some(stem));
         }
@@ -163,10 +181,12 @@ impl ProgramManager {
         })
     }
 
-    /// Handles a registration from a process that this host did not start. If the process runs a program from the plugin folder, it is left over from
-    /// an earlier host, and is terminated. Otherwise somebody started it by hand, and it keeps running.
+    /// Handles a registration from a process that this host did not start. If the process runs a program from the
+    /// plugin folder, it is left over from an earlier host, and is terminated. Otherwise somebody started it by hand,
+    /// and it keeps running.
     fn handle_foreign_process(&self, plugin_no: &str, pid: u32) {
-        let is_leftover = proc::exe_path(pid).is_some_and(|program| program.parent() == Some(&self.config.programs_dir));
+        let is_leftover =
+            proc::exe_path(pid).is_some_and(|program| program.parent() == Some(&self.config.programs_dir));
         if !is_leftover {
             tracing::info!(plugin_no, pid, "plugin was started by hand");
             return;
@@ -187,7 +207,8 @@ impl Programs for ProgramManager {
     fn on_registered(&self, plugin_no: &str, pid: Option<u32>) {
         let Some(pid) = pid else { return };
         let Some(program) = self.find_by_pid(pid) else { return self.handle_foreign_process(plugin_no, pid) };
-        let duplicate = self.find(plugin_no).filter(|duplicate| !Arc::ptr_eq(duplicate, &program) && duplicate.pid().is_some());
+        let duplicate =
+            self.find(plugin_no).filter(|duplicate| !Arc::ptr_eq(duplicate, &program) && duplicate.pid().is_some());
         match duplicate {
             Some(duplicate) => {
                 let reason = format!("{} runs and has the same number, {plugin_no}", duplicate.name);
@@ -214,9 +235,9 @@ impl Programs for ProgramManager {
             let by_plugin_no = programs.values().find(|program| program.plugin_no().as_deref() == Some(&plugin.no));
             // If the program has not run since the start of the host, its file name is taken from the record.
             let by_file_name = || {
-                programs
-                    .get(&plugin.name)
-                    .filter(|program| program.plugin_no().is_none() && program.desired.borrow().blocked_reason.is_none())
+                programs.get(&plugin.name).filter(|program| {
+                    program.plugin_no().is_none() && program.desired.borrow().blocked_reason.is_none()
+                })
             };
             match by_plugin_no.or_else(by_file_name) {
                 Some(program) => {
@@ -236,7 +257,13 @@ impl Programs for ProgramManager {
                 Some(plugin) => plugin.last_error.clone_from(reason),
                 None => {
                     let (name, last_error) = (file.clone(), reason.clone());
-                    plugins.push(pb::Plugin { name, last_error, enabled: true, status: pb::Status::Error.into(), ..pb::Plugin::default() });
+                    plugins.push(pb::Plugin {
+                        name,
+                        last_error,
+                        enabled: true,
+                        status: pb::Status::Error.into(),
+                        ..pb::Plugin::default()
+                    });
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Reads the output of a plugin process line by line. The read rate is limited, so a plugin that prints too much slows down only itself.
+//! Reads the output of a plugin process line by line. The read rate is limited, so a plugin that prints too much slows
+//! down only itself.
 
 use std::time::Duration;
 
@@ -44,7 +45,8 @@ fn take_line(bytes: &mut BytesMut) -> Option<BytesMut> {
     (bytes.len() >= LINE_BYTES_MAX).then(|| bytes.split_to(LINE_BYTES_MAX))
 }
 
-/// Returns the text of a line without control sequences, such as colours, because they would affect the reader's terminal.
+/// Returns the text of a line without control sequences, such as colours, because they would affect the reader's
+/// terminal.
 fn strip_control_codes(line: &[u8]) -> String {
     let text = String::from_utf8_lossy(line);
     let mut out = String::with_capacity(text.len());
@@ -74,7 +76,8 @@ mod tests {
 
     #[tokio::test]
     async fn strips_control_sequences() {
-        let lines = collect_lines("\u{1b}[32mINFO\u{1b}[0m\tauth success\r\n\nö\u{7}\n\u{1b}]0;title\nlast".as_bytes()).await;
+        let lines =
+            collect_lines("\u{1b}[32mINFO\u{1b}[0m\tauth success\r\n\nö\u{7}\n\u{1b}]0;title\nlast".as_bytes()).await;
         assert_eq!(lines, ["INFO\tauth success", "", "ö", "]0;title", "last"]);
     }
 

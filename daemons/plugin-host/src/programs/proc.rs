@@ -38,7 +38,8 @@ pub(crate) fn exe_path(pid: u32) -> Option<PathBuf> {
     Some(Path::new(text.strip_suffix(" (deleted)").unwrap_or(text)).to_owned())
 }
 
-/// Returns the private memory of a process and its descendants, including swapped memory but not mapped files. Unit: bytes.
+/// Returns the private memory of a process and its descendants, including swapped memory but not mapped files. Unit:
+/// bytes.
 pub(crate) fn tree_memory_bytes(pid: u32) -> u64 {
     let (mut pending, mut total_bytes) = (vec![pid], 0);
     let mut visited = 0;
@@ -55,13 +56,19 @@ pub(crate) fn tree_memory_bytes(pid: u32) -> u64 {
 fn children(pid: u32) -> Vec<u32> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     let read_children = |thread: fs::DirEntry| fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-    threads.flat_map(|thread| read_children(thread).split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()).collect()
+    threads
+        .flat_map(|thread| {
+            read_children(thread).split_whitespace().filter_map(|pid| pid.parse().ok()).collect::<Vec<_>>()
+        })
+        .collect()
 }
 
 /// Parses the private memory from `/proc/<pid>/status`. Unit: bytes.
 fn parse_private_bytes(status: &str) -> u64 {
-    let parse_kib = |line: &str| line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
-    let is_private = |line: &&str| line.starts_with("RssAnon:") || line.starts_with("RssShmem:") || line.starts_with("VmSwap:");
+    let parse_kib =
+        |line: &str| line.split_whitespace().nth(1).and_then(|number| number.parse::<u64>().ok()).unwrap_or(0);
+    let is_private =
+        |line: &&str| line.starts_with("RssAnon:") || line.starts_with("RssShmem:") || line.starts_with("VmSwap:");
     status.lines().filter(is_private).map(parse_kib).sum::<u64>() * 1024
 }
 
@@ -80,7 +87,9 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!(
-            parse_private_bytes("Name:\tx\nRssAnon:\t     100 kB\nRssFile:\t 50 kB\nRssShmem:\t 1 kB\nVmSwap:\t 3 kB\n"),
+            parse_private_bytes(
+                "Name:\tx\nRssAnon:\t     100 kB\nRssFile:\t 50 kB\nRssShmem:\t 1 kB\nVmSwap:\t 3 kB\n"
+            ),
             104 * 1024
         );
     }

@@ -21,7 +21,8 @@ pub(crate) struct DesiredState {
     pub(crate) file_meta: Option<FileMeta>,
     /// Increases with each request for a restart.
     pub(crate) restart_requests: u32,
-    /// If set, the program must not run, because another program with the same `plugin_no` is running. The value is the error text.
+    /// If set, the program must not run, because another program with the same `plugin_no` is running. The value is the
+    /// error text.
     pub(crate) blocked_reason: Option<String>,
     /// Process that must be killed, and the reason.
     pub(crate) kill_request: Option<(u32, String)>,
@@ -31,7 +32,9 @@ impl DesiredState {
     /// True if a process that was started under the desired state `previous` must be stopped under this one.
     pub(crate) fn requires_stop(&self, previous: &Self) -> bool {
         let inode = |desired: &Self| desired.file_meta.map(|file_meta| file_meta.inode);
-        inode(self) != inode(previous) || self.restart_requests != previous.restart_requests || self.blocked_reason.is_some()
+        inode(self) != inode(previous)
+            || self.restart_requests != previous.restart_requests
+            || self.blocked_reason.is_some()
     }
 }
 
@@ -102,7 +105,8 @@ impl Program {
         (state.error, state.last_exit_reason) = (reason, String::new());
     }
 
-    /// Records that the process has exited or was killed. If `backoff_message` is set, operators see that text instead of `reason` until the restart.
+    /// Records that the process has exited or was killed. If `backoff_message` is set, operators see that text instead
+    /// of `reason` until the restart.
     pub(crate) fn record_exit(&self, reason: String, backoff_message: Option<String>) {
         let mut state = self.state.lock();
         (state.error, state.last_exit_reason) = (backoff_message.unwrap_or_else(|| reason.clone()), reason);
@@ -123,7 +127,11 @@ impl Program {
         let mut state = self.state.lock();
         if state.log_window.0.elapsed() >= Duration::from_secs(1) {
             if state.log_window.1 > LINES_LOGGED_PER_S {
-                tracing::warn!(program = self.name, lines = state.log_window.1 - LINES_LOGGED_PER_S, "lines of a plugin were left out");
+                tracing::warn!(
+                    program = self.name,
+                    lines = state.log_window.1 - LINES_LOGGED_PER_S,
+                    "lines of a plugin were left out"
+                );
             }
             state.log_window = (Instant::now(), 0);
         }
@@ -158,8 +166,8 @@ impl Program {
             status => status,
         };
         plugin.set_status(status);
-        // If the plugin already shows the error of a call, keep it, because it is newer. Hide the previous crash once the process has run for a
-        // while.
+        // If the plugin already shows the error of a call, keep it, because it is newer. Hide the previous crash once
+        // the process has run for a while.
         let is_healthy = process.is_some_and(|process| unix_ms() - process.started_at_ms >= HEALTHY_AFTER_MS);
         if plugin.last_error.is_empty() && !is_healthy {
             plugin.last_error.clone_from(&state.error);

@@ -1,5 +1,5 @@
-//! The *runner* of a plugin program is the task that starts its process, watches it, stops it, and restarts it. Each program has its own
-//! runner.
+//! The *runner* of a plugin program is the task that starts its process, watches it, stops it, and restarts it. Each
+//! program has its own runner.
 
 use std::fs;
 use std::io;
@@ -49,7 +49,8 @@ pub(crate) struct ProgramsConfig {
 }
 
 impl ProgramsConfig {
-    /// Returns the memory limit of a program. If its `plugin_no` is not known yet, the name of its file is used instead.
+    /// Returns the memory limit of a program. If its `plugin_no` is not known yet, the name of its file is used
+    /// instead.
     fn memory_limit(&self, program: &Program) -> ByteSize {
         let plugin_no = program.plugin_no();
         let plugin_no = plugin_no.as_deref().unwrap_or_else(|| scanner::stem(&program.name));
@@ -89,8 +90,8 @@ impl ProgramRunner {
             };
             let (delay, is_crash_loop) = backoff.record_crash(started_at.elapsed(), Instant::now());
             tracing::warn!(program = program.name, reason, again_after = ?delay, "plugin ended");
-            let crash_loop_message =
-                is_crash_loop.then(|| format!("crash loop: {reason}; the next try comes after {} minutes", delay.as_secs() / 60));
+            let crash_loop_message = is_crash_loop
+                .then(|| format!("crash loop: {reason}; the next try comes after {} minutes", delay.as_secs() / 60));
             program.record_exit(reason, crash_loop_message);
             // Cancel-safe: both futures only wait.
             tokio::select! {
@@ -109,12 +110,16 @@ impl ProgramRunner {
         if !self.host.can_run(program.plugin_no().as_deref(), &program.name) {
             return Some(String::new());
         }
-        let not_executable =
-            || (!executable).then(|| format!("it is not executable: chmod +x {}", self.config.programs_dir.join(&program.name).display()));
+        let not_executable = || {
+            (!executable).then(|| {
+                format!("it is not executable: chmod +x {}", self.config.programs_dir.join(&program.name).display())
+            })
+        };
         desired.blocked_reason.clone().or_else(|| scanner::platform_mismatch(&program.name)).or_else(not_executable)
     }
 
-    /// Runs a program until its process ends. Returns the reason for the end, or `None` if the host has stopped it on purpose.
+    /// Runs a program until its process ends. Returns the reason for the end, or `None` if the host has stopped it on
+    /// purpose.
     async fn run_once(
         &self,
         program: &Arc<Program>,
@@ -139,10 +144,12 @@ impl ProgramRunner {
     /// Starts a process, and the tasks that read its output.
     fn spawn(&self, program: &Arc<Program>) -> io::Result<(Child, u32, JoinSet<()>)> {
         let config = &self.config;
-        let data_dir = config.data_root.join(program.plugin_no().as_deref().unwrap_or_else(|| scanner::stem(&program.name)));
+        let data_dir =
+            config.data_root.join(program.plugin_no().as_deref().unwrap_or_else(|| scanner::stem(&program.name)));
         fs::create_dir_all(&data_dir)?;
         if let Err(err) = symlinks::sync_links(&config.programs_dir, &config.data_root, &data_dir) {
-            tracing::warn!(program = program.name, %err, "files next to the program cannot be linked into its data folder");
+            tracing::warn!(program = program.name, %err,
+                "files next to the program cannot be linked into its data folder");
         }
         let spec = SpawnSpec {
             program: &config.programs_dir.join(&program.name),
@@ -198,7 +205,8 @@ impl ProgramRunner {
                 }
                 () = sleep(MEMORY_CHECK_INTERVAL) => {
                     let used = proc::tree_memory_bytes(pid);
-                    (used > memory_max).then(|| format!("it took {} MB of memory, and plugin.memory allows {}", used >> 20, memory_max >> 20))
+                    (used > memory_max).then(|| format!("it took {} MB of memory, and plugin.memory allows {}",
+                        used >> 20, memory_max >> 20))
                 }
             };
             if reason.is_some() {
@@ -209,7 +217,8 @@ impl ProgramRunner {
         }
     }
 
-    /// Stops a process. It may finish its calls, and then gets a `/stop` request. If it does not exit, it gets SIGTERM, and finally SIGKILL.
+    /// Stops a process. It may finish its calls, and then gets a `/stop` request. If it does not exit, it gets SIGTERM,
+    /// and finally SIGKILL.
     async fn stop(&self, child: &mut Child, pid: u32) {
         let acknowledged = self.host.request_process_stop(pid).await;
         if acknowledged && timeout(self.config.stop_timeout, child.wait()).await.is_ok() {

@@ -1,5 +1,5 @@
-//! Finds the programs in the plugin folder, and detects when a changed file is completely written. [`scan`] reads the folder, and [`ChangeDetector`] compares
-//! each result with the previous one.
+//! Finds the programs in the plugin folder, and detects when a changed file is completely written. [`scan`] reads the
+//! folder, and [`ChangeDetector`] compares each result with the previous one.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +15,8 @@ use crate::limits::FILE_STABLE_AFTER;
 /// File extension of programs.
 pub(crate) const PROGRAM_EXTENSION: &str = ".wkp";
 
-/// Metadata of a program file. Replacing a running program always changes the inode, because Linux does not allow writing to its file.
+/// Metadata of a program file. Replacing a running program always changes the inode, because Linux does not allow
+/// writing to its file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileMeta {
     pub(crate) inode: u64,
@@ -48,15 +49,21 @@ struct TrackedFile {
 }
 
 impl ChangeDetector {
-    /// Compares the files with those of the last call. Returns the changes, and true if a file is still being written. Such a file is not reported
-    /// yet, because it must not be started.
-    pub(crate) fn diff(&mut self, found: BTreeMap<String, FileMeta>, now: Instant, now_ms: i64) -> (Vec<FileChange>, bool) {
+    /// Compares the files with those of the last call. Returns the changes, and true if a file is still being written.
+    /// Such a file is not reported yet, because it must not be started.
+    pub(crate) fn diff(
+        &mut self,
+        found: BTreeMap<String, FileMeta>,
+        now: Instant,
+        now_ms: i64,
+    ) -> (Vec<FileChange>, bool) {
         let removed: Vec<_> = self.files.keys().filter(|name| !found.contains_key(*name)).cloned().collect();
         self.files.retain(|name, _| found.contains_key(name));
         let mut changes: Vec<_> = removed.into_iter().map(FileChange::Removed).collect();
         let mut is_being_written = false;
         for (name, meta) in found {
-            let tracked_file = self.files.entry(name.clone()).or_insert(TrackedFile { meta, first_seen_at: now, reported: false });
+            let tracked_file =
+                self.files.entry(name.clone()).or_insert(TrackedFile { meta, first_seen_at: now, reported: false });
             if tracked_file.meta != meta {
                 *tracked_file = TrackedFile { meta, first_seen_at: now, reported: false };
             }
@@ -77,8 +84,8 @@ impl ChangeDetector {
     }
 }
 
-/// Returns the programs in a folder. Names that begin with a dot are ignored: installers write to such a name, and rename the file when it is
-/// complete.
+/// Returns the programs in a folder. Names that begin with a dot are ignored: installers write to such a name, and
+/// rename the file when it is complete.
 pub(crate) fn scan(folder: &Path) -> io::Result<BTreeMap<String, FileMeta>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(folder)? {
@@ -92,7 +99,12 @@ pub(crate) fn scan(folder: &Path) -> io::Result<BTreeMap<String, FileMeta>> {
             let mtime = (metadata.mtime(), metadata.mtime_nsec());
             found.insert(
                 name,
-                FileMeta { inode: metadata.ino(), executable: metadata.mode() & 0o111 != 0, size_bytes: metadata.len(), mtime },
+                FileMeta {
+                    inode: metadata.ino(),
+                    executable: metadata.mode() & 0o111 != 0,
+                    size_bytes: metadata.len(),
+                    mtime,
+                },
             );
         }
     }
@@ -114,7 +126,9 @@ fn split_platform(name: &str) -> (&str, Option<(&str, &str)>) {
     let stem = name.strip_suffix(PROGRAM_EXTENSION).unwrap_or(name);
     let split = stem.rsplit_once('-').and_then(|(rest, arch)| rest.rsplit_once('-').map(|(stem, os)| (stem, os, arch)));
     match split {
-        Some((stem, os, arch)) if matches!(os, "linux" | "darwin" | "windows") && matches!(arch, "amd64" | "arm64" | "386" | "arm") => {
+        Some((stem, os, arch))
+            if matches!(os, "linux" | "darwin" | "windows") && matches!(arch, "amd64" | "arm64" | "386" | "arm") =>
+        {
             (stem, Some((os, arch)))
         }
         _ => (stem, None),
@@ -149,7 +163,8 @@ mod tests {
     async fn slow_copy_is_reported_once_when_complete() {
         let (mut detector, mut now_ms) = (ChangeDetector::default(), 100_000);
         for bytes in 0..50 {
-            let (changes, is_being_written) = detector.diff(single_file(file_meta(bytes, now_ms)), Instant::now(), now_ms);
+            let (changes, is_being_written) =
+                detector.diff(single_file(file_meta(bytes, now_ms)), Instant::now(), now_ms);
             assert!(changes.is_empty() && is_being_written);
             tokio::time::advance(FILE_STABLE_AFTER / 2).await;
             now_ms += 250;
@@ -157,7 +172,10 @@ mod tests {
         let last = file_meta(50, now_ms);
         assert_eq!(detector.diff(single_file(last), Instant::now(), now_ms), (vec![], true));
         tokio::time::advance(FILE_STABLE_AFTER).await;
-        assert_eq!(detector.diff(single_file(last), Instant::now(), now_ms), (vec![FileChange::Updated("a.wkp".into(), last)], false));
+        assert_eq!(
+            detector.diff(single_file(last), Instant::now(), now_ms),
+            (vec![FileChange::Updated("a.wkp".into(), last)], false)
+        );
         assert_eq!(detector.diff(single_file(last), Instant::now(), now_ms), (vec![], false));
         assert_eq!(detector.diff(BTreeMap::new(), Instant::now(), now_ms).0, [FileChange::Removed("a.wkp".into())]);
     }
@@ -166,7 +184,10 @@ mod tests {
     fn moved_file_and_mode_change_are_reported_at_once() {
         let (mut detector, now) = (ChangeDetector::default(), Instant::now());
         let not_executable = FileMeta { executable: false, ..file_meta(5, 90_000) };
-        assert_eq!(detector.diff(single_file(not_executable), now, 100_000).0, [FileChange::Updated("a.wkp".into(), not_executable)]);
+        assert_eq!(
+            detector.diff(single_file(not_executable), now, 100_000).0,
+            [FileChange::Updated("a.wkp".into(), not_executable)]
+        );
         assert_eq!(
             detector.diff(single_file(file_meta(5, 90_000)), now, 100_000).0,
             [FileChange::Updated("a.wkp".into(), file_meta(5, 90_000))]

@@ -1,5 +1,6 @@
-//! Symbolic links to the files next to the plugin programs. With the original WuKongIM server, a plugin runs in the folder of its program and reads
-//! files from there. With this server, each plugin runs in its own data folder. So that folder gets a link to each of these files.
+//! Symbolic links to the files next to the plugin programs. With the original WuKongIM server, a plugin runs in the
+//! folder of its program and reads files from there. With this server, each plugin runs in its own data folder. So that
+//! folder gets a link to each of these files.
 
 use std::fs;
 use std::io;
@@ -8,8 +9,9 @@ use std::path::Path;
 
 use super::scanner::PROGRAM_EXTENSION;
 
-/// Creates a link in the plugin's folder `plugin_dir` for each entry of the folder `programs_dir`, and removes broken links. Programs, hidden files and the
-/// folder `data_root` get no link. A file that already exists in `plugin_dir` is never replaced.
+/// Creates a link in the plugin's folder `plugin_dir` for each entry of the folder `programs_dir`, and removes broken
+/// links. Programs, hidden files and the folder `data_root` get no link. A file that already exists in `plugin_dir` is
+/// never replaced.
 pub(crate) fn sync_links(programs_dir: &Path, data_root: &Path, plugin_dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(plugin_dir)? {
         let link_path = entry?.path();
@@ -50,7 +52,8 @@ mod tests {
         fs::write(plugin_dir.join("both.txt"), "own").unwrap();
         for _ in 0..2 {
             sync_links(&programs_dir, &data_root, &plugin_dir).unwrap();
-            let mut names: Vec<_> = fs::read_dir(&plugin_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+            let mut names: Vec<_> =
+                fs::read_dir(&plugin_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
             names.sort();
             assert_eq!(names, ["both.txt", "words.txt"]);
             let read = |name: &str| fs::read_to_string(plugin_dir.join(name)).unwrap();

@@ -1,4 +1,5 @@
-//! Watches the plugin folder. The kernel reports changes, but not for all file systems, so the folder is also read at intervals.
+//! Watches the plugin folder. The kernel reports changes, but not for all file systems, so the folder is also read at
+//! intervals.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +22,8 @@ const THREAD_STACK_BYTES: usize = 64 << 10;
 
 static SCAN_ERROR_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(60));
 
-/// Calls `on_change` for each existing program in `folder`. If `keep_watching` is true, it then keeps watching, and calls `on_change` for every change.
+/// Calls `on_change` for each existing program in `folder`. If `keep_watching` is true, it then keeps watching, and
+/// calls `on_change` for every change.
 pub(crate) async fn watch_folder(folder: &Path, keep_watching: bool, on_change: impl Fn(FileChange)) {
     let notify = spawn_inotify(folder)
         .inspect_err(|err| tracing::warn!(folder = %folder.display(), %err, "inotify failed: polling the folder"))

@@ -34,8 +34,12 @@ struct Slot {
 
 pub(super) async fn config(host: &Host) -> Result<kit::ClusterConfig, RequestError> {
     let cluster_info: ClusterInfo = host.node_api().get("/cluster/info").await?;
-    let to_node =
-        |node: Node| kit::Node { id: node.id, cluster_addr: node.cluster_addr, api_server_addr: node.api_server_addr, online: node.online };
+    let to_node = |node: Node| kit::Node {
+        id: node.id,
+        cluster_addr: node.cluster_addr,
+        api_server_addr: node.api_server_addr,
+        online: node.online,
+    };
     let to_slot = |slot: Slot| kit::Slot { id: slot.id, leader: slot.leader, term: slot.term, replicas: slot.replicas };
     let mut config = kit::ClusterConfig {
         nodes: cluster_info.nodes.into_iter().map(to_node).collect(),

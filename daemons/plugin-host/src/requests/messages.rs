@@ -45,7 +45,8 @@ struct SendResponseData {
 static REFUSAL_LOG: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 
 impl OutgoingMessage {
-    /// Sends the message like a backend does. Returns its message id. COMPAT: plugins get an id for a refused message, too.
+    /// Sends the message like a backend does. Returns its message id. COMPAT: plugins get an id for a refused message,
+    /// too.
     pub(super) async fn send(&self, host: &Host) -> Result<i64, RequestError> {
         let request = json!({
             "header": {
@@ -60,11 +61,18 @@ impl OutgoingMessage {
             "channel_type": self.channel_type,
             "payload": STANDARD.encode(&self.payload),
         });
-        let SendResponseData { message_id, reason } = host.node_api().post::<SendResponse>("/message/send", &request).await?.data;
+        let SendResponseData { message_id, reason } =
+            host.node_api().post::<SendResponse>("/message/send", &request).await?.data;
         if let Some(reason) = reason
             && let Some(suppressed) = REFUSAL_LOG.check()
         {
-            tracing::warn!(reason, from_uid = self.from_uid, channel_id = self.channel_id, suppressed, "a message of a plugin was refused");
+            tracing::warn!(
+                reason,
+                from_uid = self.from_uid,
+                channel_id = self.channel_id,
+                suppressed,
+                "a message of a plugin was refused"
+            );
         }
         Ok(message_id)
     }
@@ -76,7 +84,8 @@ pub(super) fn sender_or_system(from_uid: &str) -> String {
     if from_uid.is_empty() { SYSTEM_UID } else { from_uid }.to_owned()
 }
 
-/// Returns `client_msg_no`, or a random number if it is empty. The number makes the request idempotent: a repeated message is stored only once.
+/// Returns `client_msg_no`, or a random number if it is empty. The number makes the request idempotent: a repeated
+/// message is stored only once.
 pub(super) fn msg_no_or_random(client_msg_no: &str) -> Result<String, RequestError> {
     if !client_msg_no.trim().is_empty() {
         return Ok(client_msg_no.to_owned());
@@ -143,18 +152,29 @@ pub(super) async fn channel_messages(
             fits
         };
         let fitting_count = messages.iter().take_while(fits).count();
-        // A plugin asks for the next page only if the reply has `limit` messages. So if the page is cut, lower `limit` to the number of messages in
-        // it.
+        // A plugin asks for the next page only if the reply has `limit` messages. So if the page is cut, lower `limit`
+        // to the number of messages in it.
         let limit = if bytes < PAGE_BYTES_MAX { limit } else { u32::try_from(fitting_count).unwrap_or(limit) };
         messages.truncate(fitting_count);
         let kit::ChannelMessageReq { channel_id, channel_type, start_message_seq, .. } = query;
-        response.channel_message_resps.push(kit::ChannelMessageResp { channel_id, channel_type, start_message_seq, limit, messages });
+        response.channel_message_resps.push(kit::ChannelMessageResp {
+            channel_id,
+            channel_type,
+            start_message_seq,
+            limit,
+            messages,
+        });
     }
     Ok(response)
 }
 
-async fn fetch_page(host: &Host, query: &kit::ChannelMessageReq, limit: u32) -> Result<Vec<kit::Message>, RequestError> {
-    let participants = person_parts(&query.channel_id).filter(|_| query.channel_type == u32::from(ChannelType::PERSON.0));
+async fn fetch_page(
+    host: &Host,
+    query: &kit::ChannelMessageReq,
+    limit: u32,
+) -> Result<Vec<kit::Message>, RequestError> {
+    let participants =
+        person_parts(&query.channel_id).filter(|_| query.channel_type == u32::from(ChannelType::PERSON.0));
     let (login_uid, channel) = participants.unwrap_or((SYSTEM_UID, &query.channel_id));
     let request = json!({
         "login_uid": login_uid,
@@ -184,7 +204,10 @@ async fn fetch_page(host: &Host, query: &kit::ChannelMessageReq, limit: u32) -> 
 }
 
 /// Returns the channels of a user's conversations, with their internal ids.
-pub(super) async fn conversations(host: &Host, request: kit::ConversationChannelReq) -> Result<kit::ConversationChannelResp, RequestError> {
+pub(super) async fn conversations(
+    host: &Host,
+    request: kit::ConversationChannelReq,
+) -> Result<kit::ConversationChannelResp, RequestError> {
     if request.uid.trim().is_empty() {
         return Err(RequestError::new("uid is empty"));
     }

@@ -1,7 +1,7 @@
 //! Streams: texts that plugins send in pieces (`docs/protocol/plugins.md` §8.8).
 //!
-//! A stream is a stored message whose text is added later by events, like the streams of backends. Its id is the client message number, so a plugin
-//! can continue the stream after a restart of the host.
+//! A stream is a stored message whose text is added later by events, like the streams of backends. Its id is the client
+//! message number, so a plugin can continue the stream after a restart of the host.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -62,8 +62,13 @@ impl Streams {
         Some(stream.clone())
     }
 
-    /// Removes the streams that must be ended, and returns them with the reason. `offline_for`: returns how long a plugin has had no connection.
-    fn take_expired(&self, now: Instant, offline_for: impl Fn(&str) -> Option<Duration>) -> Vec<(String, Stream, &'static str)> {
+    /// Removes the streams that must be ended, and returns them with the reason. `offline_for`: returns how long a
+    /// plugin has had no connection.
+    fn take_expired(
+        &self,
+        now: Instant,
+        offline_for: impl Fn(&str) -> Option<Duration>,
+    ) -> Vec<(String, Stream, &'static str)> {
         let reason = |stream: &Stream| {
             if offline_for(&stream.plugin).is_some_and(|duration| duration >= STREAM_ORPHAN_TIMEOUT) {
                 Some("plugin disconnected")
@@ -72,8 +77,12 @@ impl Streams {
             }
         };
         let mut open = self.open.lock();
-        let expired: Vec<_> = open.iter().filter_map(|(stream_no, stream)| Some((stream_no.clone(), reason(stream)?))).collect();
-        expired.into_iter().filter_map(|(stream_no, reason)| Some((stream_no.clone(), open.remove(&stream_no)?, reason))).collect()
+        let expired: Vec<_> =
+            open.iter().filter_map(|(stream_no, stream)| Some((stream_no.clone(), reason(stream)?))).collect();
+        expired
+            .into_iter()
+            .filter_map(|(stream_no, reason)| Some((stream_no.clone(), open.remove(&stream_no)?, reason)))
+            .collect()
     }
 }
 
@@ -84,7 +93,9 @@ pub(crate) async fn close_abandoned_streams(host: &Host) {
             host.streams().opened.notified().await;
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
-        let offline_for = |stream_no: &str| host.registry().get(stream_no).and_then(|plugin| plugin.offline_for(wk_rpc::clock::unix_ms()));
+        let offline_for = |stream_no: &str| {
+            host.registry().get(stream_no).and_then(|plugin| plugin.offline_for(wk_rpc::clock::unix_ms()))
+        };
         for (stream_no, stream, reason) in host.streams().take_expired(Instant::now(), offline_for) {
             tracing::info!(plugin = stream.plugin, stream = stream_no, reason, "a stream was left open");
             let error_result = post_event(host, &stream_no, &stream, "stream.error", json!({"error": reason})).await;
@@ -103,7 +114,8 @@ pub(super) async fn open(host: &Host, caller: &str, request: kit::Stream) -> Res
     if !host.streams().can_open(caller) {
         return Err(RequestError::new("too many open streams"));
     }
-    let first_payload = if request.payload.is_empty() { Bytes::from_static(br#"{"content":"","type":1}"#) } else { request.payload };
+    let first_payload =
+        if request.payload.is_empty() { Bytes::from_static(br#"{"content":"","type":1}"#) } else { request.payload };
     let message = OutgoingMessage {
         from_uid: sender_or_system(&request.from_uid),
         channel_id: request.channel_id,
@@ -115,12 +127,23 @@ pub(super) async fn open(host: &Host, caller: &str, request: kit::Stream) -> Res
     };
     let message_id = message.send(host).await?;
     let OutgoingMessage { from_uid, channel_id, channel_type, client_msg_no, .. } = message;
-    let stream = Stream { plugin: caller.to_owned(), from_uid, channel_id, channel_type, message_id, last_write_at: Instant::now() };
+    let stream = Stream {
+        plugin: caller.to_owned(),
+        from_uid,
+        channel_id,
+        channel_type,
+        message_id,
+        last_write_at: Instant::now(),
+    };
     host.streams().insert(client_msg_no.clone(), stream);
     Ok(kit::StreamOpenResp { stream_no: client_msg_no })
 }
 
-pub(super) async fn write(host: &Host, caller: &str, request: kit::StreamWriteReq) -> Result<kit::StreamWriteResp, RequestError> {
+pub(super) async fn write(
+    host: &Host,
+    caller: &str,
+    request: kit::StreamWriteReq,
+) -> Result<kit::StreamWriteResp, RequestError> {
     let stream_no = request.stream_no;
     let existing = host.streams().touch(&stream_no);
     let stream = match existing {
@@ -157,7 +180,13 @@ pub(super) async fn close(host: &Host, request: kit::StreamCloseReq) -> Result<(
 }
 
 /// Adds an event to the message of the stream.
-async fn post_event(host: &Host, stream_no: &str, stream: &Stream, kind: &str, payload: Value) -> Result<(), RequestError> {
+async fn post_event(
+    host: &Host,
+    stream_no: &str,
+    stream: &Stream,
+    kind: &str,
+    payload: Value,
+) -> Result<(), RequestError> {
     // A unique event id makes the request idempotent: all retries use the same id.
     let id = format!("{stream_no}-{}", host.request_ids().next());
     let request = json!({
@@ -217,8 +246,11 @@ mod tests {
         };
         streams.open.lock().extend([("a".into(), stream("here", now)), ("b".into(), stream("gone", now))]);
         let offline_for = |stream_no: &str| (stream_no == "gone").then_some(STREAM_ORPHAN_TIMEOUT);
-        let expired: Vec<_> =
-            streams.take_expired(now, offline_for).into_iter().map(|(stream_no, _, reason)| (stream_no, reason)).collect();
+        let expired: Vec<_> = streams
+            .take_expired(now, offline_for)
+            .into_iter()
+            .map(|(stream_no, _, reason)| (stream_no, reason))
+            .collect();
         assert_eq!(expired, [("b".to_owned(), "plugin disconnected")]);
         assert!(streams.take_expired(now, offline_for).is_empty());
         assert_eq!(streams.take_expired(now + STREAM_IDLE_TIMEOUT, offline_for).len(), 1);

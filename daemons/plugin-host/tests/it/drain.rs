@@ -12,7 +12,9 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
-use wk_proto::lifecycle::v1::{ActivateRequest, ComponentsRequest, InFlightRequest, MetricsRequest, QuiesceRequest, SetLogFilterRequest};
+use wk_proto::lifecycle::v1::{
+    ActivateRequest, ComponentsRequest, InFlightRequest, MetricsRequest, QuiesceRequest, SetLogFilterRequest,
+};
 
 use crate::launch::spawn_supervised;
 
@@ -87,7 +89,8 @@ async fn bad_config_error_names_component_and_key() {
 
 #[tokio::test]
 async fn rejects_launch_as_another_daemon() {
-    let output = Command::new(env!("CARGO_BIN_EXE_wk-plugin-host")).env("WK_INSTANCE", "gateway@0/1/1").output().unwrap();
+    let output =
+        Command::new(env!("CARGO_BIN_EXE_wk-plugin-host")).env("WK_INSTANCE", "gateway@0/1/1").output().unwrap();
     assert_eq!(output.status.code(), Some(64));
     assert!(String::from_utf8_lossy(&output.stderr).contains("this program is plugin-host"));
 }

@@ -1,4 +1,5 @@
-//! Runs plugins that use the kit, some of them faulty. Each is a process of this test program, started by a script in the plugin folder.
+//! Runs plugins that use the kit, some of them faulty. Each is a process of this test program, started by a script in
+//! the plugin folder.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,8 @@ impl Fixture {
     fn install_test_plugin(&self, kind: &str) {
         let test_exe = std::env::current_exe().unwrap();
         let script = format!(
-            "GUEST={kind} SOCKET=\"$2\" FOLDER=\"$4\" exec {} --exact kit_plugins::plugin_main --ignored --nocapture --test-threads 1",
+            "GUEST={kind} SOCKET=\"$2\" FOLDER=\"$4\" exec {} --exact kit_plugins::plugin_main --ignored --nocapture \
+             --test-threads 1",
             test_exe.display()
         );
         self.install_script(&format!("{kind}.wkp"), &script);
@@ -25,7 +27,8 @@ impl Fixture {
     async fn wait_for_plugin(&mut self, plugin_no: &str, predicate: impl Fn(&pb::Plugin) -> bool) -> pb::Plugin {
         let started_at = Instant::now();
         loop {
-            let found = self.host.list(pb::ListRequest { no: plugin_no.into() }).await.unwrap().into_inner().plugins.pop();
+            let found =
+                self.host.list(pb::ListRequest { no: plugin_no.into() }).await.unwrap().into_inner().plugins.pop();
             if let Some(plugin) = found.clone().filter(&predicate) {
                 return plugin;
             }
@@ -36,7 +39,12 @@ impl Fixture {
 
     /// Sends `GET path` to a plugin. Returns status and body.
     async fn get(&mut self, plugin_no: &str, path: &str) -> Result<(u32, String), tonic::Status> {
-        let request = pb::RouteRequest { no: plugin_no.into(), method: "GET".into(), path: path.into(), ..pb::RouteRequest::default() };
+        let request = pb::RouteRequest {
+            no: plugin_no.into(),
+            method: "GET".into(),
+            path: path.into(),
+            ..pb::RouteRequest::default()
+        };
         let reply = self.host.route(request).await?.into_inner();
         Ok((reply.status, String::from_utf8_lossy(&reply.body).into_owned()))
     }
@@ -61,14 +69,22 @@ async fn plugin_main() {
     let kind = env.get("GUEST").unwrap().to_owned();
     let paths = (env.get("SOCKET").unwrap().to_owned(), env.get("FOLDER").unwrap().to_owned());
     let config = serde_json::json!({"name": "nobody"});
-    let plugin = Plugin::new(&format!("guest.{kind}")).place(paths.0, paths.1).config(&config, &[]).route("GET", "/name", name_handler);
+    let plugin = Plugin::new(&format!("guest.{kind}")).place(paths.0, paths.1).config(&config, &[]).route(
+        "GET",
+        "/name",
+        name_handler,
+    );
     let plugin = match kind.as_str() {
-        "hangs" => plugin.route("GET", "/hang", |_, _| async { std::future::pending().await }).route("GET", "/stop", |_, _| async {
-            // Stops the whole process, including its heartbeats.
-            rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::STOP)?;
-            // The signal may arrive a moment later.
-            std::future::pending().await
-        }),
+        "hangs" => plugin.route("GET", "/hang", |_, _| async { std::future::pending().await }).route(
+            "GET",
+            "/stop",
+            |_, _| async {
+                // Stops the whole process, including its heartbeats.
+                rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::STOP)?;
+                // The signal may arrive a moment later.
+                std::future::pending().await
+            },
+        ),
         "panics" => plugin.route("GET", "/panic", |_, _| async { panic!("as a guest may") }),
         "floods" => plugin.setup(|_, ()| async {
             std::thread::spawn(|| {
@@ -104,12 +120,19 @@ async fn plugin_is_configured_restarted_disabled_and_uninstalled() {
     fixture.install_test_plugin("good");
     let plugin_no = "guest.good";
     let first = fixture.wait_for_plugin(plugin_no, is_running).await;
-    assert_eq!((first.name.as_str(), first.methods.as_slice(), first.external), ("good.wkp", &["Route".to_owned()][..], false));
+    assert_eq!(
+        (first.name.as_str(), first.methods.as_slice(), first.external),
+        ("good.wkp", &["Route".to_owned()][..], false)
+    );
     assert_eq!(fixture.get_with_retry(plugin_no, "/name").await.unwrap(), (200, "nobody".into()));
     assert_eq!(fixture.get_with_retry(plugin_no, "/nothing").await.unwrap().0, 404);
     let request = pb::ConfigureRequest { no: plugin_no.into(), config: r#"{"name": 5}"#.into() };
     assert!(fixture.host.configure(request).await.unwrap().into_inner().pushed);
-    assert_eq!(fixture.get_with_retry(plugin_no, "/name").await.unwrap().1, "5", "in the type that the plugin asks for");
+    assert_eq!(
+        fixture.get_with_retry(plugin_no, "/name").await.unwrap().1,
+        "5",
+        "in the type that the plugin asks for"
+    );
 
     fixture.host.restart(pb::RestartRequest { no: plugin_no.into() }).await.unwrap();
     let second = fixture.wait_for_plugin(plugin_no, |plugin| is_running(plugin) && plugin.pid != first.pid).await;
@@ -135,13 +158,19 @@ async fn faulty_plugins_do_not_affect_others() {
     for kind in ["good", "hangs", "panics", "floods", "eats"] {
         fixture.wait_for_plugin(&format!("guest.{kind}"), is_running).await;
     }
-    fixture.wait_for_plugin("guest.crashes", |plugin| plugin.restarts > 1 && plugin.last_error.contains("signal 6")).await;
+    fixture
+        .wait_for_plugin("guest.crashes", |plugin| plugin.restarts > 1 && plugin.last_error.contains("signal 6"))
+        .await;
     // The first panic reads the whole program for its backtrace, which takes time.
     let panic = fixture.get_with_retry("guest.panics", "/panic").await.unwrap_err();
     assert!(panic.message().contains("panicked"), "{panic:?}");
     let mut hang_client = fixture.host.clone();
-    let hang_request =
-        pb::RouteRequest { no: "guest.hangs".into(), method: "GET".into(), path: "/hang".into(), ..pb::RouteRequest::default() };
+    let hang_request = pb::RouteRequest {
+        no: "guest.hangs".into(),
+        method: "GET".into(),
+        path: "/hang".into(),
+        ..pb::RouteRequest::default()
+    };
     let alloc_request = pb::RouteRequest { no: "guest.eats".into(), path: "/eat".into(), ..hang_request.clone() };
     let mut eat_client = hang_client.clone();
     let (hang_call, alloc_call) = (
@@ -156,7 +185,11 @@ async fn faulty_plugins_do_not_affect_others() {
     assert_eq!(hang_call.await.unwrap().unwrap_err().code(), tonic::Code::DeadlineExceeded);
     let hanging = fixture.wait_for_plugin("guest.hangs", is_running).await;
     assert_eq!(hanging.last_error, "Route: plugin does not answer in time");
-    assert_eq!(fixture.get_with_retry("guest.hangs", "/name").await.unwrap().1, "nobody", "one call hangs, the plugin does not");
+    assert_eq!(
+        fixture.get_with_retry("guest.hangs", "/name").await.unwrap().1,
+        "nobody",
+        "one call hangs, the plugin does not"
+    );
     assert_eq!(alloc_call.await.unwrap().unwrap_err().code(), tonic::Code::Aborted);
     let restarted = fixture.wait_for_plugin("guest.eats", |plugin| plugin.restarts > 0 && is_running(plugin)).await;
     assert!(restarted.last_error.contains("of memory"), "{}", restarted.last_error);
@@ -172,7 +205,8 @@ async fn frozen_plugin_is_killed_and_restarted() {
     assert_eq!((second.restarts, second.last_error.as_str()), (1, "it did not answer any more"));
 }
 
-/// Two programs register with the same `plugin_no`. The first one keeps running. The second one takes over when the first file is removed.
+/// Two programs register with the same `plugin_no`. The first one keeps running. The second one takes over when the
+/// first file is removed.
 #[tokio::test]
 async fn only_one_of_two_programs_with_same_plugin_no_runs() {
     let mut fixture = Fixture::start(|_| {}).await;

@@ -1,4 +1,5 @@
-//! Tests the start of a daemon by its supervisor, which passes named descriptors, the configuration in a sealed memfd, and an instance id.
+//! Tests the start of a daemon by its supervisor, which passes named descriptors, the configuration in a sealed memfd,
+//! and an instance id.
 
 use std::fs::File;
 use std::io::Write;
@@ -38,8 +39,11 @@ pub(crate) fn spawn_supervised(dir: &Path, stderr: Stdio) -> (Child, PathBuf) {
 /// Like [`spawn_supervised`], with a configuration.
 pub(crate) fn spawn_with_config(dir: &Path, stderr: Stdio, config: &Config) -> (Child, PathBuf) {
     let (health, link) = (dir.join("h.sock"), dir.join("l.sock"));
-    let fds: Vec<OwnedFd> =
-        vec![sealed_config(config), UnixListener::bind(&health).unwrap().into(), UnixListener::bind(&link).unwrap().into()];
+    let fds: Vec<OwnedFd> = vec![
+        sealed_config(config),
+        UnixListener::bind(&health).unwrap().into(),
+        UnixListener::bind(&link).unwrap().into(),
+    ];
     let mappings = (3..).zip(fds).map(|(child_fd, parent_fd)| FdMapping { parent_fd, child_fd }).collect();
     let child = Command::new(env!("CARGO_BIN_EXE_wk-plugin-host"))
         .fd_mappings(mappings)
@@ -62,7 +66,8 @@ async fn supervised_launch_waits_for_activation() {
     // The kernel queues the connection until the child accepts it, so no polling is needed.
     let channel = wk_rpc::dial(&health).await.unwrap();
     let mut client = HealthClient::new(channel.clone());
-    let response = timeout(TIMEOUT, client.watch(HealthCheckRequest { service: "wk.ready".into() })).await.unwrap().unwrap();
+    let response =
+        timeout(TIMEOUT, client.watch(HealthCheckRequest { service: "wk.ready".into() })).await.unwrap().unwrap();
     assert_eq!(response.metadata().get("wk-instance").unwrap(), "plugin-host@0/4/00000000000000ab");
     let mut ready = response.into_inner();
     assert_eq!(ready.message().await.unwrap().unwrap().status, 2, "not serving before activation");
@@ -73,9 +78,11 @@ async fn supervised_launch_waits_for_activation() {
     assert_eq!(timeout(TIMEOUT, exit).await.unwrap().unwrap().code(), Some(0));
 }
 
-/// The supervisor does not restart a daemon after exit code 64. This test covers all daemons, because they share the parser of the command line.
+/// The supervisor does not restart a daemon after exit code 64. This test covers all daemons, because they share the
+/// parser of the command line.
 #[test]
 fn invalid_command_line_is_a_usage_error() {
-    let exit_code = |arg: &str| Command::new(env!("CARGO_BIN_EXE_wk-plugin-host")).arg(arg).output().unwrap().status.code();
+    let exit_code =
+        |arg: &str| Command::new(env!("CARGO_BIN_EXE_wk-plugin-host")).arg(arg).output().unwrap().status.code();
     assert_eq!((exit_code("--nonsense"), exit_code("--version")), (Some(64), Some(0)));
 }

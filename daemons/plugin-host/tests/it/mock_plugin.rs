@@ -32,19 +32,22 @@ impl Drop for KillOnDrop {
 fn frame(name: &str) -> Vec<u8> {
     let vectors: Value = serde_json::from_str(include_str!("../../testdata/protocol/vectors.json")).unwrap();
     let found = vectors["frames"].as_array().unwrap().iter().find(|frame| frame["name"] == name).unwrap();
-    let digits: Vec<u8> = found["frame_hex"].as_str().unwrap().chars().map(|c| u8::try_from(c.to_digit(16).unwrap()).unwrap()).collect();
+    let digits: Vec<u8> =
+        found["frame_hex"].as_str().unwrap().chars().map(|c| u8::try_from(c.to_digit(16).unwrap()).unwrap()).collect();
     digits.chunks(2).map(|pair| pair[0] << 4 | pair[1]).collect()
 }
 
 #[tokio::test]
 async fn plugin_connects_registers_and_is_listed() {
     // The path must have no capitals, because the Go kit converts it to lower case.
-    let dir = tempfile::Builder::new().prefix(&format!("wk-host-{}", std::process::id())).rand_bytes(0).tempdir().unwrap();
+    let dir =
+        tempfile::Builder::new().prefix(&format!("wk-host-{}", std::process::id())).rand_bytes(0).tempdir().unwrap();
     let (child, health) = spawn_supervised(dir.path(), Stdio::null());
     let _child = KillOnDrop(child);
     let channel = wk_rpc::dial(&health).await.unwrap();
     LifecycleClient::new(channel.clone()).activate(ActivateRequest {}).await.unwrap();
-    let mut ready = HealthClient::new(channel).watch(HealthCheckRequest { service: "wk.ready".into() }).await.unwrap().into_inner();
+    let mut ready =
+        HealthClient::new(channel).watch(HealthCheckRequest { service: "wk.ready".into() }).await.unwrap().into_inner();
     while timeout(TIMEOUT, ready.message()).await.unwrap().unwrap().unwrap().status != 1 {}
 
     let mut plugin = UnixStream::connect(dir.path().join("plugin.sock")).unwrap();
@@ -65,10 +68,14 @@ async fn plugin_connects_registers_and_is_listed() {
     let mut host = HostClient::new(wk_rpc::dial(dir.path().join("l.sock")).await.unwrap());
     let listed = host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins;
     let summary: Vec<_> = listed.iter().map(|plugin| (plugin.no.as_str(), plugin.status(), plugin.pid)).collect();
-    // The status stays `Starting`: this plugin asks for stored messages, but the test has no cluster daemon that could provide them.
+    // The status stays `Starting`: this plugin asks for stored messages, but the test has no cluster daemon that could
+    // provide them.
     assert_eq!(summary, [("wk.plugin.hello", pb::Status::Starting, std::process::id())]);
     drop(plugin);
-    let wait_offline =
-        async { while host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins[0].status() != pb::Status::Offline {} };
+    let wait_offline = async {
+        while host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins[0].status()
+            != pb::Status::Offline
+        {}
+    };
     timeout(TIMEOUT, wait_offline).await.unwrap();
 }

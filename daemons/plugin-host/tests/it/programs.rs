@@ -1,4 +1,5 @@
-//! Tests how the host runs the programs in the plugin folder. The programs are shell scripts, which never register as plugins.
+//! Tests how the host runs the programs in the plugin folder. The programs are shell scripts, which never register as
+//! plugins.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -29,7 +30,8 @@ pub(crate) struct Fixture {
 impl Fixture {
     pub(crate) async fn start(configure: impl FnOnce(&mut Config)) -> Self {
         // The path must have no capitals, because the Go kit converts it to lower case.
-        let dir = tempfile::Builder::new().prefix("wk-programs-").rand_bytes(0).suffix(&unique_suffix()).tempdir().unwrap();
+        let dir =
+            tempfile::Builder::new().prefix("wk-programs-").rand_bytes(0).suffix(&unique_suffix()).tempdir().unwrap();
         let mut config = Config { root_dir: dir.path().display().to_string(), ..Config::default() };
         config.plugin.warmup = Duration::ZERO;
         configure(&mut config);
@@ -107,10 +109,15 @@ async fn wait_exit(pid: u32) {
 #[tokio::test]
 async fn program_runs_while_its_file_exists() {
     let mut fixture = Fixture::start(|_| {}).await;
-    fixture
-        .install_script("a.wkp", "echo one \"$@\"; ls -l /proc/self/fd | grep -c -e socket -e memfd; env | grep -c ^WK_; exec sleep 1000");
+    fixture.install_script(
+        "a.wkp",
+        "echo one \"$@\"; ls -l /proc/self/fd | grep -c -e socket -e memfd; env | grep -c ^WK_; exec sleep 1000",
+    );
     let first = fixture.wait_until(|plugin| plugin.pid != 0).await;
-    assert_eq!((first.name.as_str(), first.no.as_str(), first.status(), first.external), ("a.wkp", "", pb::Status::Starting, false));
+    assert_eq!(
+        (first.name.as_str(), first.no.as_str(), first.status(), first.external),
+        ("a.wkp", "", pb::Status::Starting, false)
+    );
 
     fixture.wait_for_lines("a.wkp", 3).await;
     fixture.install_script("a.wkp", "echo two; (sleep 1000 & echo $!); touch $4/mine && touch $0.not; exec sleep 1000");
@@ -120,7 +127,12 @@ async fn program_runs_while_its_file_exists() {
     let dir = fixture.dir.path().display();
     assert_eq!(
         lines[..4],
-        [format!("one --socket {dir}/plugin.sock --sandbox {dir}/plugins/plugindata/a"), "0".into(), "0".into(), "two".into()]
+        [
+            format!("one --socket {dir}/plugin.sock --sandbox {dir}/plugins/plugindata/a"),
+            "0".into(),
+            "0".into(),
+            "two".into()
+        ]
     );
     assert!(fixture.path("plugindata/a/mine").exists());
     // The write outside the data folder is denied only if the kernel supports Landlock, so accept both results.
@@ -129,7 +141,9 @@ async fn program_runs_while_its_file_exists() {
     fs::remove_file(fixture.path("a.wkp")).unwrap();
     wait_exit(second.pid).await;
     wait_exit(lines[4].parse().unwrap()).await;
-    let wait_unlisted = async { while !fixture.host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins.is_empty() {} };
+    let wait_unlisted = async {
+        while !fixture.host.list(pb::ListRequest::default()).await.unwrap().into_inner().plugins.is_empty() {}
+    };
     tokio::time::timeout(TIMEOUT, wait_unlisted).await.unwrap();
 }
 
@@ -142,7 +156,9 @@ async fn unrunnable_program_reports_the_reason() {
     fs::set_permissions(fixture.path("a.wkp"), fs::Permissions::from_mode(0o755)).unwrap();
     fixture.wait_until(|plugin| plugin.pid != 0).await;
     fs::rename(fixture.path("a.wkp"), fixture.path("a-darwin-arm64.wkp")).unwrap();
-    fixture.wait_until(|plugin| plugin.name.contains("darwin") && plugin.last_error.contains("made for darwin-arm64")).await;
+    fixture
+        .wait_until(|plugin| plugin.name.contains("darwin") && plugin.last_error.contains("made for darwin-arm64"))
+        .await;
     fs::rename(fixture.path("a-darwin-arm64.wkp"), fixture.path(".a")).unwrap();
     fixture.install_script("b.wkp", "echo bad luck >&2; exit 3");
     // Poll for the error status, because each restart attempt changes the status for a moment.
@@ -199,7 +215,9 @@ fn spawn_http_server() -> String {
             let (mut stream, mut request) = (stream.unwrap(), [0; 4096]);
             let read = stream.read(&mut request).unwrap();
             // A client may open a connection without using it.
-            let Some(path) = String::from_utf8_lossy(&request[..read]).split(' ').nth(1).map(str::to_owned) else { continue };
+            let Some(path) = String::from_utf8_lossy(&request[..read]).split(' ').nth(1).map(str::to_owned) else {
+                continue;
+            };
             let body = if path.contains("page") { b"<html>".to_vec() } else { fs::read("/bin/true").unwrap() };
             let status = if path.contains("none") { "404 Not Found" } else { "200 OK" };
             let header = format!("HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
@@ -214,7 +232,8 @@ fn spawn_http_server() -> String {
 async fn download_is_verified_and_atomic() {
     let base_url = spawn_http_server();
     let startup_url = format!("{base_url}/first.wkp");
-    let mut fixture = Fixture::start(|config| config.plugin.install = vec![format!("{base_url}/none.wkp"), startup_url]).await;
+    let mut fixture =
+        Fixture::start(|config| config.plugin.install = vec![format!("{base_url}/none.wkp"), startup_url]).await;
     fixture.wait_until(|plugin| plugin.name == "none.wkp" && plugin.last_error.contains("404")).await;
     // This program ends at once, which does not matter here.
     fixture.wait_until(|plugin| plugin.name == "first.wkp" && plugin.restarts > 0).await;
@@ -231,7 +250,10 @@ async fn download_is_verified_and_atomic() {
     assert!(install("page.wkp").await.unwrap_err().contains("not a program for this machine"));
     assert!(install("sum.wkp#sha256=00").await.unwrap_err().contains("checksum"));
     let remaining: Vec<_> = fs::read_dir(fixture.path("")).unwrap().map(|file| file.unwrap().file_name()).collect();
-    assert!(remaining.iter().all(|name| name == "plugindata" || name.to_string_lossy().starts_with("new-")), "{remaining:?}");
+    assert!(
+        remaining.iter().all(|name| name == "plugindata" || name.to_string_lossy().starts_with("new-")),
+        "{remaining:?}"
+    );
 }
 
 #[tokio::test]
@@ -241,7 +263,8 @@ async fn download_uses_proxy_from_plugin_env() {
     unused_socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let unused_addr = unused_socket.local_addr().unwrap();
     let fetch = async |env: &[(&str, String)]| {
-        let env = env.iter().map(|(name, value)| EnvVar { name: (*name).to_owned(), value: Secret::new(value) }).collect();
+        let env =
+            env.iter().map(|(name, value)| EnvVar { name: (*name).to_owned(), value: Secret::new(value) }).collect();
         let mut fixture = Fixture::start(|config| config.plugin.env = env).await;
         let response = fixture.host.install(pb::InstallRequest { url: format!("http://{unused_addr}/a.wkp") }).await;
         response.map(|reply| reply.into_inner().name).map_err(|err| err.message().to_owned())

@@ -1,5 +1,5 @@
-//! Tar framing of a backup: headers, padding and checksums. The manifest and the checksum list each begin with a *seal*: a checksum of the rest of
-//! their own content.
+//! Tar framing of a backup: headers, padding and checksums. The manifest and the checksum list each begin with a
+//! *seal*: a checksum of the rest of their own content.
 
 use std::io::{self, Read};
 
@@ -60,7 +60,13 @@ impl Checksums {
     /// Creates placeholders with the final length, before any file is read.
     pub(crate) fn placeholder(manifest: &Manifest) -> Self {
         let zeros = |bytes: u64| "0".repeat(usize::try_from(bytes.div_ceil(CHUNK_BYTES)).unwrap_or(0) * CRC_HEX_DIGITS);
-        Self { files: manifest.files.iter().map(|file| FileChecksums { name: file.name.clone(), crc32c: zeros(file.bytes) }).collect() }
+        Self {
+            files: manifest
+                .files
+                .iter()
+                .map(|file| FileChecksums { name: file.name.clone(), crc32c: zeros(file.bytes) })
+                .collect(),
+        }
     }
 }
 
@@ -68,7 +74,10 @@ impl FileChecksums {
     /// Returns the first byte of the first MiB whose checksum differs. `None`: the checksums are equal.
     pub(crate) fn first_mismatch(&self, other: &Self) -> Option<u64> {
         let pairs = self.crc32c.as_bytes().chunks(CRC_HEX_DIGITS).zip(other.crc32c.as_bytes().chunks(CRC_HEX_DIGITS));
-        (0..).zip(pairs).find(|(_, (ours, other))| ours != other).map(|(chunk_index, _): (u64, _)| chunk_index * CHUNK_BYTES)
+        (0..)
+            .zip(pairs)
+            .find(|(_, (ours, other))| ours != other)
+            .map(|(chunk_index, _): (u64, _)| chunk_index * CHUNK_BYTES)
     }
 }
 

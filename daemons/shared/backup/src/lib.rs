@@ -6,15 +6,17 @@
 //! | the files | in the order of the manifest |
 //! | `sums.json` | a CRC32C of each MiB of each file |
 //!
-//! `wk-cluster` streams the backup with a [`Writer`]. [`total_size`] returns the size in advance. `wkctl` reads the backup with a [`Reader`].
-//! A restore leaves a [`RestoreMarker`], which `wk-cluster` reads at its next start.
+//! `wk-cluster` streams the backup with a [`Writer`]. [`total_size`] returns the size in advance. `wkctl` reads the
+//! backup with a [`Reader`]. A restore leaves a [`RestoreMarker`], which `wk-cluster` reads at its next start.
 //!
 //! Invariants
-//! - The manifest, the files and their checksums determine every byte. So damage is detected at any position, and reported with the file name.
+//! - The manifest, the files and their checksums determine every byte. So damage is detected at any position, and
+//!   reported with the file name.
 //! - The manifest determines the position of each file, so the files after a damaged one can still be read.
 //! - Names cannot point outside the folder that is restored.
 //!
-//! Not included: compression (table files are compressed already), encryption (pipe the backup through a program), links, owners.
+//! Not included: compression (table files are compressed already), encryption (pipe the backup through a program),
+//! links, owners.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

@@ -35,11 +35,13 @@ pub struct Manifest {
     /// Upper bound of the timestamps in all message ids issued so far. Unit: ms since 1970.
     #[serde(rename = "ids_ms")]
     pub id_time_max_ms: u64,
-    /// Only for an incremental backup: the full backup that it is based on, and the table files that it needs from that backup.
+    /// Only for an incremental backup: the full backup that it is based on, and the table files that it needs from that
+    /// backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "since")]
     pub base: Option<BaseBackup>,
-    /// Security settings that were active on the node (`wk_config::Config::protections`), whether set by file, environment or flag.
+    /// Security settings that were active on the node (`wk_config::Config::protections`), whether set by file,
+    /// environment or flag.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub protections: Vec<String>,
     /// Files of the backup, in their order.
@@ -107,10 +109,12 @@ impl Manifest {
             if !names.insert(&file.name) {
                 return Err(ManifestError::Duplicate(file.name.clone()));
             }
-            bytes = bytes.checked_add(file.bytes).filter(|total| *total < u64::MAX / 2).ok_or(ManifestError::TooLarge)?;
+            bytes =
+                bytes.checked_add(file.bytes).filter(|total| *total < u64::MAX / 2).ok_or(ManifestError::TooLarge)?;
         }
-        let is_below_file =
-            |name: &str| name.match_indices('/').filter_map(|(index, _)| name.get(..index)).any(|folder| names.contains(folder));
+        let is_below_file = |name: &str| {
+            name.match_indices('/').filter_map(|(index, _)| name.get(..index)).any(|folder| names.contains(folder))
+        };
         match self.files.iter().chain(base_files).find(|file| is_below_file(&file.name)) {
             Some(file) => Err(ManifestError::Duplicate(file.name.clone())),
             None => Ok(()),
@@ -118,7 +122,8 @@ impl Manifest {
     }
 }
 
-/// Marker that `wkctl restore` leaves for the first start of `wk-cluster`. The daemon removes it when it has taken over the data.
+/// Marker that `wkctl restore` leaves for the first start of `wk-cluster`. The daemon removes it when it has taken over
+/// the data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreMarker {
     /// Time of the backup. Unit: ms since 1970.
@@ -153,7 +158,8 @@ impl RestoreMarker {
         }
     }
 
-    /// Returns the security settings of the backup that are not in `active`. The node does not serve the data without them.
+    /// Returns the security settings of the backup that are not in `active`. The node does not serve the data without
+    /// them.
     #[must_use]
     pub fn missing_protections(&self, active: &[String]) -> Vec<String> {
         self.protections.iter().filter(|setting| !active.contains(setting)).cloned().collect()

@@ -10,8 +10,8 @@ use serde::Deserialize;
 use tar::Header;
 
 use crate::framing::{
-    self, BLOCK_BYTES, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, FileChecksums, MANIFEST_NAME, is_seal_valid,
-    padding, read_full,
+    self, BLOCK_BYTES, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, FileChecksums,
+    MANIFEST_NAME, is_seal_valid, padding, read_full,
 };
 use crate::manifest::{FORMAT_VERSION, FileEntry, Manifest, ManifestError};
 
@@ -28,7 +28,10 @@ pub enum ReadError {
     #[error("this file is compressed or encrypted: pipe it through {0}")]
     Encoded(&'static str),
     /// A later release created the backup.
-    #[error("release {version} made this backup in format {format}, which this release cannot read: restore it with that release")]
+    #[error(
+        "release {version} made this backup in format {format}, which this release cannot read: restore it with that \
+         release"
+    )]
     UnsupportedFormat {
         /// Format of the file.
         format: u32,
@@ -167,22 +170,26 @@ impl<R: Read> Reader<R> {
         if !first_block.starts_with(&MANIFEST_NAME.as_bytes()[..read.min(MANIFEST_NAME.len())]) {
             return Err(decoder_command(&first_block).map_or(ReadError::NotABackup, ReadError::Encoded));
         }
-        let size =
-            Header::from_byte_slice(&first_block).entry_size().ok().filter(|size| read == BLOCK_BYTES && *size <= MANIFEST_BYTES_MAX);
+        let size = Header::from_byte_slice(&first_block)
+            .entry_size()
+            .ok()
+            .filter(|size| read == BLOCK_BYTES && *size <= MANIFEST_BYTES_MAX);
         let size = size.ok_or(ReadError::DamagedManifest)?;
         let mut text = Vec::new();
         input.by_ref().take(size).read_to_end(&mut text).map_err(to_error)?;
         if !is_seal_valid(&text) {
             return Err(ReadError::DamagedManifest);
         }
-        let ManifestHeader { format, version } = serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;
+        let ManifestHeader { format, version } =
+            serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;
         if format != FORMAT_VERSION {
             return Err(ReadError::UnsupportedFormat { format, version });
         }
         let manifest: Manifest = serde_json::from_slice(&text).map_err(|_| ReadError::DamagedManifest)?;
         manifest.check()?;
         let mut reader = Self { input, manifest, result: CheckResult::default(), buffer: vec![0; BUFFER_BYTES] };
-        let expected_header = framing::tar_header(&FileEntry::new(MANIFEST_NAME, size), reader.manifest.created_at_ms).map_err(to_error)?;
+        let expected_header = framing::tar_header(&FileEntry::new(MANIFEST_NAME, size), reader.manifest.created_at_ms)
+            .map_err(to_error)?;
         let is_padding_valid = reader.read_expected(MANIFEST_NAME, padding(size), size)?;
         if expected_header != first_block || !is_padding_valid {
             reader.result.add(MANIFEST_NAME, DamageKind::BadFraming);
@@ -197,12 +204,13 @@ impl<R: Read> Reader<R> {
 
     /// Reads the rest of the backup.
     ///
-    /// `destination` returns the path to which a file is unpacked, or `None` to only check the file. The path must not exist yet. The file is synced; its
-    /// folder is created but not synced. `on_progress` is called with the number of bytes read since its last call, and can return `false` to cancel.
+    /// `destination` returns the path to which a file is unpacked, or `None` to only check the file. The path must not
+    /// exist yet. The file is synced; its folder is created but not synced. `on_progress` is called with the number of
+    /// bytes read since its last call, and can return `false` to cancel.
     ///
     /// # Errors
-    /// The backup cannot be read any further, or a file cannot be written. Files that were written remain. Damage is not an error: it is in the
-    /// result.
+    /// The backup cannot be read any further, or a file cannot be written. Files that were written remain. Damage is
+    /// not an error: it is in the result.
     pub fn read(
         mut self,
         mut destination: impl FnMut(&FileEntry) -> Option<PathBuf>,
@@ -214,7 +222,10 @@ impl<R: Read> Reader<R> {
             match self.read_file(file_entry, destination(file_entry).as_deref(), &mut on_progress)? {
                 Some(file_checksums) => checksums.files.push(file_checksums),
                 None => {
-                    files.iter().skip(index + 1).for_each(|file_entry| self.result.add(&file_entry.name, DamageKind::Missing));
+                    files
+                        .iter()
+                        .skip(index + 1)
+                        .for_each(|file_entry| self.result.add(&file_entry.name, DamageKind::Missing));
                     return Ok(self.result);
                 }
             }
@@ -230,16 +241,18 @@ impl<R: Read> Reader<R> {
         destination: Option<&Path>,
         on_progress: &mut impl FnMut(u64) -> bool,
     ) -> Result<Option<FileChecksums>, ReadError> {
-        let expected_header =
-            framing::tar_header(file_entry, self.manifest.created_at_ms).map_err(|source| self.read_error(&file_entry.name, 0, source))?;
+        let expected_header = framing::tar_header(file_entry, self.manifest.created_at_ms)
+            .map_err(|source| self.read_error(&file_entry.name, 0, source))?;
         if !self.read_expected(&file_entry.name, &expected_header, 0)? {
             self.result.add(&file_entry.name, DamageKind::BadFraming);
         }
         let write_error = |source| ReadError::Write { path: destination.unwrap_or(Path::new("")).to_owned(), source };
-        let mut out = destination.map(|path| create_private(path, file_entry.executable)).transpose().map_err(write_error)?;
+        let mut out =
+            destination.map(|path| create_private(path, file_entry.executable)).transpose().map_err(write_error)?;
         let (mut checksums, mut offset) = (Checksummer::default(), 0);
         while offset < file_entry.bytes {
-            let size = usize::try_from(file_entry.bytes - offset).map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));
+            let size = usize::try_from(file_entry.bytes - offset)
+                .map_or(BUFFER_BYTES, |remaining| remaining.min(BUFFER_BYTES));
             let (chunk, _) = self.buffer.split_at_mut(size);
             let read = read_full(&mut self.input, chunk);
             let read = read.map_err(|source| ReadError::Read { name: file_entry.name.clone(), offset, source })?;
@@ -268,13 +281,15 @@ impl<R: Read> Reader<R> {
 
     /// Compares the computed checksums with the last member.
     fn verify_checksums(&mut self, checksums: &Checksums) -> Result<(), ReadError> {
-        let expected = framing::to_sealed_json(checksums).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
+        let expected =
+            framing::to_sealed_json(checksums).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
         let size = u64::try_from(expected.len()).unwrap_or(u64::MAX);
         let expected_header = framing::tar_header(&FileEntry::new(CHECKSUMS_NAME, size), self.manifest.created_at_ms)
             .map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
         let mut is_framing_valid = self.read_expected(CHECKSUMS_NAME, &expected_header, 0)?;
         let mut text = vec![0; expected.len()];
-        let read = read_full(&mut self.input, &mut text).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
+        let read =
+            read_full(&mut self.input, &mut text).map_err(|source| self.read_error(CHECKSUMS_NAME, 0, source))?;
         if read < text.len() {
             self.result.add(CHECKSUMS_NAME, DamageKind::Truncated(u64::try_from(read).unwrap_or(0)));
             return Ok(());
@@ -301,7 +316,8 @@ impl<R: Read> Reader<R> {
     /// Reads a header or padding, whose content is known in advance. True when it is correct.
     fn read_expected(&mut self, name: &str, expected: &[u8], offset: u64) -> Result<bool, ReadError> {
         let mut actual = vec![0; expected.len()];
-        // Truncated input is not reported here. The caller detects it when it reads the following data or the end of the tar.
+        // Truncated input is not reported here. The caller detects it when it reads the following data or the end of
+        // the tar.
         let read = read_full(&mut self.input, &mut actual).map_err(|source| self.read_error(name, offset, source))?;
         Ok(read == expected.len() && actual == expected)
     }

@@ -16,7 +16,11 @@ fn sample_files() -> Vec<(FileEntry, Vec<u8>)> {
         (FileEntry { executable: true, ..FileEntry::new("plugins/robot.wkp", 0) }, b"#!/bin/sh\n".to_vec()),
         (FileEntry::new(long_name, 0), vec![1; 512]),
     ];
-    files.map(|(file_entry, sample_files)| (FileEntry { bytes: sample_files.len().try_into().unwrap(), ..file_entry }, sample_files)).into()
+    files
+        .map(|(file_entry, sample_files)| {
+            (FileEntry { bytes: sample_files.len().try_into().unwrap(), ..file_entry }, sample_files)
+        })
+        .into()
 }
 
 fn manifest(files: Vec<FileEntry>) -> Manifest {
@@ -36,7 +40,8 @@ fn manifest(files: Vec<FileEntry>) -> Manifest {
 }
 
 fn write_backup(files: &[(FileEntry, Vec<u8>)]) -> Vec<u8> {
-    let mut writer = Writer::new(Vec::new(), manifest(files.iter().map(|(file_entry, _)| file_entry.clone()).collect())).unwrap();
+    let mut writer =
+        Writer::new(Vec::new(), manifest(files.iter().map(|(file_entry, _)| file_entry.clone()).collect())).unwrap();
     files.iter().for_each(|(_, data)| writer.write_file(data.as_slice()).unwrap());
     writer.finish().unwrap()
 }
@@ -59,8 +64,10 @@ fn backup_is_a_tar_of_precomputed_size() {
     assert_eq!(Reader::new(backup.as_slice()).unwrap().manifest(), &manifest);
 
     let mut tar = tar::Archive::new(backup.as_slice());
-    let names: Vec<String> = tar.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect();
-    let expected = std::iter::once("backup.json").chain(files.iter().map(|(file, _)| file.name.as_str())).chain(["sums.json"]);
+    let names: Vec<String> =
+        tar.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().display().to_string()).collect();
+    let expected =
+        std::iter::once("backup.json").chain(files.iter().map(|(file, _)| file.name.as_str())).chain(["sums.json"]);
     assert_eq!(names, expected.collect::<Vec<_>>());
 }
 
@@ -103,10 +110,17 @@ fn damage_reports_file_name_and_offset() {
     corrupted[data_offset + (2 << 20) + 5] = 9;
     let damaged = Damage { name: "a".to_owned(), kind: DamageKind::ChecksumMismatch(2 << 20) };
     assert_eq!(find_damage(&corrupted), std::slice::from_ref(&damaged));
-    assert!(damaged.is_data_lost() && damaged.to_string().contains("a is damaged") && damaged.to_string().contains("2097152"));
+    assert!(
+        damaged.is_data_lost()
+            && damaged.to_string().contains("a is damaged")
+            && damaged.to_string().contains("2097152")
+    );
 
     let truncated = find_damage(&intact[..data_offset + 1000]);
-    assert_eq!(truncated.iter().map(|damage| damage.kind).collect::<Vec<_>>(), [DamageKind::Truncated(1000), DamageKind::Missing]);
+    assert_eq!(
+        truncated.iter().map(|damage| damage.kind).collect::<Vec<_>>(),
+        [DamageKind::Truncated(1000), DamageKind::Missing]
+    );
     // A damaged header does not hide the data after it.
     let mut corrupted = intact.clone();
     corrupted[data_offset - 1] ^= 1;
@@ -119,7 +133,8 @@ fn distinguishes_non_backup_from_newer_format() {
     assert!(matches!(check(&[0; 2000]), Err(ReadError::NotABackup)));
     assert!(matches!(check(b"\x1f\x8b\x08 and more"), Err(ReadError::Encoded("zcat"))));
     assert!(matches!(check(b""), Err(ReadError::DamagedManifest)));
-    let newer = Writer::new(Vec::new(), Manifest { format: 2, version: "9.0.0".to_owned(), ..manifest(Vec::new()) }).unwrap();
+    let newer =
+        Writer::new(Vec::new(), Manifest { format: 2, version: "9.0.0".to_owned(), ..manifest(Vec::new()) }).unwrap();
     let error = check(&newer.finish().unwrap()).unwrap_err();
     assert!(error.to_string().contains("9.0.0"), "{error}");
 }
@@ -158,10 +173,16 @@ fn restores_content_and_permissions() {
     for (file_entry, sample_files) in &files {
         let path = folder.path().join(&file_entry.name);
         assert_eq!(&fs::read(&path).unwrap(), sample_files);
-        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, if file_entry.executable { 0o700 } else { 0o600 });
+        assert_eq!(
+            fs::metadata(path).unwrap().permissions().mode() & 0o777,
+            if file_entry.executable { 0o700 } else { 0o600 }
+        );
     }
     // Existing files are not overwritten, and the caller can stop the work.
-    assert!(matches!(Reader::new(backup.as_slice()).unwrap().read(destination, |_| true), Err(ReadError::Write { .. })));
+    assert!(matches!(
+        Reader::new(backup.as_slice()).unwrap().read(destination, |_| true),
+        Err(ReadError::Write { .. })
+    ));
     assert!(matches!(Reader::new(backup.as_slice()).unwrap().read(|_| None, |_| false), Err(ReadError::Cancelled)));
 }
 
@@ -177,7 +198,10 @@ fn rejects_escaping_and_colliding_names() {
     }
     let base = Some(BaseBackup { created_at_ms: 1, files: vec![FileEntry::new("a", 1)] });
     assert!(Manifest { base, ..manifest(vec![FileEntry::new("a", 1)]) }.check().is_err(), "in both files");
-    assert_eq!(manifest(vec![FileEntry::new("a", u64::MAX / 2), FileEntry::new("b", 1)]).check(), Err(ManifestError::TooLarge));
+    assert_eq!(
+        manifest(vec![FileEntry::new("a", u64::MAX / 2), FileEntry::new("b", 1)]).check(),
+        Err(ManifestError::TooLarge)
+    );
     assert_eq!(manifest(vec![FileEntry::new("a..b/...", 1), FileEntry::new("a", 1)]).check(), Ok(()));
 }
 

@@ -3,7 +3,8 @@
 use std::io::{self, Read, Write};
 
 use crate::framing::{
-    self, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, MANIFEST_NAME, padding, read_full, to_sealed_json,
+    self, BUFFER_BYTES, CHECKSUMS_NAME, Checksummer, Checksums, END_OF_ARCHIVE, MANIFEST_NAME, padding, read_full,
+    to_sealed_json,
 };
 use crate::manifest::{FileEntry, Manifest};
 
@@ -13,12 +14,15 @@ use crate::manifest::{FileEntry, Manifest};
 /// The manifest has a name that is not possible in a tar.
 pub fn total_size(manifest: &Manifest) -> io::Result<u64> {
     let entry = |name: &str, json: &[u8]| FileEntry::new(name, u64::try_from(json.len()).unwrap_or(u64::MAX));
-    let metadata_files =
-        [entry(MANIFEST_NAME, &to_sealed_json(manifest)?), entry(CHECKSUMS_NAME, &to_sealed_json(&Checksums::placeholder(manifest))?)];
+    let metadata_files = [
+        entry(MANIFEST_NAME, &to_sealed_json(manifest)?),
+        entry(CHECKSUMS_NAME, &to_sealed_json(&Checksums::placeholder(manifest))?),
+    ];
     let mut framing_bytes = END_OF_ARCHIVE.len();
     let mut data_bytes = 0;
     for file_entry in metadata_files.iter().chain(&manifest.files) {
-        framing_bytes += framing::tar_header(file_entry, manifest.created_at_ms)?.len() + padding(file_entry.bytes).len();
+        framing_bytes +=
+            framing::tar_header(file_entry, manifest.created_at_ms)?.len() + padding(file_entry.bytes).len();
         data_bytes += file_entry.bytes;
     }
     Ok(u64::try_from(framing_bytes).map_or(u64::MAX, |framing_bytes| framing_bytes + data_bytes))
@@ -44,14 +48,15 @@ impl<W: Write> Writer<W> {
         Ok(Self { out, manifest, checksums: Checksums::default(), buffer: vec![0; BUFFER_BYTES] })
     }
 
-    /// Writes the next file of the manifest, with the size given there. A file that has grown is truncated, and one that has shrunk is padded with
-    /// zeros.
+    /// Writes the next file of the manifest, with the size given there. A file that has grown is truncated, and one
+    /// that has shrunk is padded with zeros.
     ///
     /// # Errors
     /// The file cannot be read or written, or all files of the manifest are already written.
     pub fn write_file(&mut self, mut reader: impl Read) -> io::Result<()> {
         let file = self.manifest.files.get(self.checksums.files.len());
-        let file = file.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "all files of the backup are written"))?;
+        let file =
+            file.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "all files of the backup are written"))?;
         self.out.write_all(&framing::tar_header(file, self.manifest.created_at_ms)?)?;
         let (mut checksums, mut remaining) = (Checksummer::default(), file.bytes);
         while remaining > 0 {

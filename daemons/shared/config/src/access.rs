@@ -25,10 +25,14 @@ impl Config {
     }
 
     /// True when the node must generate an initial password for the manager.
-    /// This is not needed if the node joins a cluster (it uses the cluster's password), or if the configuration defines the operator `admin`.
+    /// This is not needed if the node joins a cluster (it uses the cluster's password), or if the configuration defines
+    /// the operator `admin`.
     pub fn needs_initial_password(&self) -> bool {
         let is_admin = |user: &Secret| user.expose().strip_prefix("admin:").is_some_and(|rest| rest.contains(':'));
-        self.manager.on && self.manager.password.is_empty() && !self.cluster.joins_existing() && !self.auth.users.iter().any(is_admin)
+        self.manager.on
+            && self.manager.password.is_empty()
+            && !self.cluster.joins_existing()
+            && !self.auth.users.iter().any(is_admin)
     }
 
     /// Returns the active settings that restrict access or protect data, written as in the configuration file.
@@ -60,24 +64,30 @@ fn warn_open_ports(config: &Config, sources: &KeySources, warnings: &mut Vec<Str
     let is_open = |addr: &ListenAddr| !addr.0.ip().is_loopback();
     if !config.clients.tls && config.clients_addr().is_some_and(|addr| is_open(&addr)) {
         warnings.push(
-            "other machines reach clients.addr without TLS, so tokens can be read in transit: set clients.tls: true, or make it \
-             reachable only through a TLS proxy"
+            "other machines reach clients.addr without TLS, so tokens can be read in transit: set clients.tls: true, \
+             or make it reachable only through a TLS proxy"
                 .into(),
         );
     }
-    let plaintext = [("httpAddr", Some(config.http_addr)), ("manager.addr", config.manager.on.then_some(config.manager.addr))];
-    let open = plaintext.into_iter().chain([("httpsAddr", config.https_addr)]).filter_map(|(key, addr)| Some((key, addr.filter(is_open)?)));
+    let plaintext =
+        [("httpAddr", Some(config.http_addr)), ("manager.addr", config.manager.on.then_some(config.manager.addr))];
+    let open = plaintext
+        .into_iter()
+        .chain([("httpsAddr", config.https_addr)])
+        .filter_map(|(key, addr)| Some((key, addr.filter(is_open)?)));
     if config.manager_token.is_empty() {
         // Warn only about addresses that were set explicitly.
         // A default address is open only in a container, where the published ports control access.
         let explicit = open.filter(|(key, _)| is_explicit(key));
-        return warnings.extend(explicit.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")));
+        return warnings.extend(
+            explicit.map(|(key, _)| format!("{key} is reachable from other machines and managerToken is empty")),
+        );
     }
     let implicit: Vec<&str> = open.map(|(key, _)| key).filter(|key| *key != "httpsAddr" && !is_explicit(key)).collect();
     if !implicit.is_empty() {
         warnings.push(format!(
-            "other machines reach {} without TLS, so tokens and passwords can be read in transit: set httpsOnly: true, or set \
-             the address explicitly if this is intended",
+            "other machines reach {} without TLS, so tokens and passwords can be read in transit: set httpsOnly: true, \
+             or set the address explicitly if this is intended",
             implicit.join(" and ")
         ));
     }
@@ -103,15 +113,17 @@ mod tests {
 
     #[test]
     fn needs_initial_password_only_without_admin_login() {
-        let needs_password =
-            |text: &str| load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().config.needs_initial_password();
+        let needs_password = |text: &str| {
+            load(&Inputs { file: Some(("w.yaml", text)), ..Inputs::default() }).unwrap().config.needs_initial_password()
+        };
         assert!(
             needs_password("")
                 && needs_password("auth: {users: [\"ann:pwd:*\"]}")
                 && needs_password("auth: {users: [\"administrator:pwd:*\"]}")
         );
         assert!(
-            !needs_password("auth: {users: [\"ann:pwd:*\", \"admin:pwd:*\"]}") && !needs_password("manager: {password: long-enough-1}")
+            !needs_password("auth: {users: [\"ann:pwd:*\", \"admin:pwd:*\"]}")
+                && !needs_password("manager: {password: long-enough-1}")
         );
         assert!(
             !needs_password("manager: {on: false}")

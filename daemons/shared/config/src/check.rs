@@ -29,7 +29,8 @@ const IDLE_TIME_WARN_BELOW: Duration = Duration::from_secs(150);
 /// Clears invalid URLs that would never be used, with a warning. COMPAT: the first release did not check them.
 pub(crate) fn clear_unused_bad_urls(config: &mut Config, warnings: &mut Vec<String>) {
     let webhook = &mut config.webhook;
-    let skips_msg_notify = !webhook.focus_events.is_empty() && !webhook.focus_events.iter().any(|event| event == MSG_NOTIFY);
+    let skips_msg_notify =
+        !webhook.focus_events.is_empty() && !webhook.focus_events.iter().any(|event| event == MSG_NOTIFY);
     let (has_no_webhook, pulls_data) = (webhook.http_addr.is_empty(), !config.datasource.pull.is_empty());
     for (key, url, is_unused) in [
         ("webhook.httpAddr", &mut webhook.http_addr, skips_msg_notify),
@@ -52,7 +53,13 @@ fn is_http_url(url: &str) -> bool {
 pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>, warnings: &mut Vec<String>) {
     let mut refuse = |key: &str, value: String, allowed: &str| {
         let source = sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_else(|| "default".to_owned());
-        problems.push(Problem { component: component_for_key(key), key: key.to_owned(), value, allowed: allowed.to_owned(), source });
+        problems.push(Problem {
+            component: component_for_key(key),
+            key: key.to_owned(),
+            value,
+            allowed: allowed.to_owned(),
+            source,
+        });
     };
     if config.raft.heartbeat * 2 > config.raft.election_min {
         refuse("raft.heartbeat", format!("{:?}", config.raft.heartbeat), "at most half of raft.electionMin");
@@ -80,18 +87,27 @@ pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
         refuse(
             "clients.secret",
             "***".into(),
-            "a secret other than jwt.secret: otherwise a user's token would be valid for an operator with the same name",
+            "a secret other than jwt.secret: otherwise a user's token would be valid for an operator with the same \
+             name",
         );
     }
     if config.limits.parse_ahead_bytes < config.limits.bytes_unsettled {
-        refuse("limits.parseAheadBytes", config.limits.parse_ahead_bytes.0.to_string(), "at least limits.bytesUnsettled");
+        refuse(
+            "limits.parseAheadBytes",
+            config.limits.parse_ahead_bytes.0.to_string(),
+            "at least limits.bytesUnsettled",
+        );
     }
     if config.limits.outbound_bytes > config.limits.outbound_total_bytes {
         refuse("limits.outboundBytes", config.limits.outbound_bytes.0.to_string(), "at most limits.outboundTotalBytes");
     }
     for user in &config.auth.users {
         if !is_valid_auth_user(user.expose(), &config.manager_uid) {
-            refuse("auth.users", "***".into(), "user:password:* or user:password:[resource:rw,...], user not the managerUID");
+            refuse(
+                "auth.users",
+                "***".into(),
+                "user:password:* or user:password:[resource:rw,...], user not the managerUID",
+            );
         }
     }
     check_port_conflicts(config, &mut refuse);
@@ -136,7 +152,9 @@ fn check_backend_urls(config: &Config, refuse: &mut dyn FnMut(&str, String, &str
         }
     }
     let grpc = &webhook.grpc_addr;
-    if !grpc.is_empty() && !grpc.rsplit_once(':').is_some_and(|(host, port)| !host.contains('/') && port.parse::<u16>().is_ok()) {
+    if !grpc.is_empty()
+        && !grpc.rsplit_once(':').is_some_and(|(host, port)| !host.contains('/') && port.parse::<u16>().is_ok())
+    {
         refuse("webhook.grpcAddr", grpc.clone(), "a host with a port, such as backend:6979");
     }
 }
@@ -145,23 +163,36 @@ fn check_backend_urls(config: &Config, refuse: &mut dyn FnMut(&str, String, &str
 fn check_certificate(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     if config.tls_files().0.as_os_str().is_empty() {
         for (key, addr) in config.tls_listeners() {
-            refuse(key, addr.to_string(), "a certificate for it: tls.certFile and tls.keyFile; or no address, if a proxy handles TLS");
+            refuse(
+                key,
+                addr.to_string(),
+                "a certificate for it: tls.certFile and tls.keyFile; or no address, if a proxy handles TLS",
+            );
         }
     }
     let (tls, legacy) = (&config.tls, &config.wss_config);
-    for (key, legacy_file, file) in
-        [("wssConfig.certFile", &legacy.cert_file, &tls.cert_file), ("wssConfig.keyFile", &legacy.key_file, &tls.key_file)]
-    {
+    for (key, legacy_file, file) in [
+        ("wssConfig.certFile", &legacy.cert_file, &tls.cert_file),
+        ("wssConfig.keyFile", &legacy.key_file, &tls.key_file),
+    ] {
         if !legacy_file.is_empty() && !file.is_empty() && legacy_file != file {
-            refuse(key, legacy_file.clone(), "nothing, or the same file as in tls: wssConfig is the older name of that section");
+            refuse(
+                key,
+                legacy_file.clone(),
+                "nothing, or the same file as in tls: wssConfig is the older name of that section",
+            );
         }
     }
 }
 
 /// Checks that no two listeners use the same address. Port 0 never conflicts, because the kernel chooses a free port.
 fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
-    let mut listeners =
-        vec![("addr", config.addr), ("wsAddr", config.ws_addr), ("httpAddr", config.http_addr), ("cluster.addr", config.cluster.addr)];
+    let mut listeners = vec![
+        ("addr", config.addr),
+        ("wsAddr", config.ws_addr),
+        ("httpAddr", config.http_addr),
+        ("cluster.addr", config.cluster.addr),
+    ];
     listeners.extend(config.tls_listeners());
     listeners.extend(config.manager.on.then_some(("manager.addr", config.manager.addr)));
     listeners.extend(config.demo.on.then_some(("demo.addr", config.demo.addr)));
@@ -177,7 +208,8 @@ fn check_port_conflicts(config: &Config, refuse: &mut dyn FnMut(&str, String, &s
     }
 }
 
-/// Checks the port for clients. It requires token checks, because otherwise anybody could read any user's data through it.
+/// Checks the port for clients. It requires token checks, because otherwise anybody could read any user's data through
+/// it.
 fn check_clients_port(config: &Config, refuse: &mut dyn FnMut(&str, String, &str)) {
     if let Some(addr) = config.clients.addr.filter(|_| !config.requires_tokens()) {
         refuse(
@@ -230,12 +262,21 @@ fn unknown_resources(user: &str) -> impl Iterator<Item = &str> {
     names.filter(|name| !matches!(*name, "" | "*") && !RESOURCES.iter().any(|known| known.eq_ignore_ascii_case(name)))
 }
 
-/// Warns about cluster settings of the original that have no effect here. Files of the original often contain the defaults, which need no warning.
+/// Warns about cluster settings of the original that have no effect here. Files of the original often contain the
+/// defaults, which need no warning.
 fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
     let defaults = Cluster::default();
     for (key, differs, reason) in [
-        ("slotReplicaCount", cluster.slot_replica_count != defaults.slot_replica_count, "every node keeps a copy of everything"),
-        ("channelReplicaCount", cluster.channel_replica_count != defaults.channel_replica_count, "every node keeps a copy of everything"),
+        (
+            "slotReplicaCount",
+            cluster.slot_replica_count != defaults.slot_replica_count,
+            "every node keeps a copy of everything",
+        ),
+        (
+            "channelReplicaCount",
+            cluster.channel_replica_count != defaults.channel_replica_count,
+            "every node keeps a copy of everything",
+        ),
         ("role", cluster.role != defaults.role, "every node keeps a copy of everything"),
         ("reqTimeout", cluster.req_timeout != defaults.req_timeout, "requests between nodes have limits of their own"),
         ("pongMaxTick", cluster.pong_max_tick != defaults.pong_max_tick, "a node counts as away after 2s"),
@@ -246,7 +287,9 @@ fn warn_cluster_settings(cluster: &Cluster, warnings: &mut Vec<String>) {
     }
     if cluster.is_multi_node() && cluster.token.is_empty() {
         warnings.push(
-            "cluster.token is empty: every machine with the address of a node in cluster.initNodes may join and read everything".into(),
+            "cluster.token is empty: every machine with the address of a node in cluster.initNodes may join and read \
+             everything"
+                .into(),
         );
     }
 }
@@ -260,9 +303,12 @@ fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
         let host = host.rsplit_once(':').map_or(host, |(host, _)| host);
         let has_host = |node: &&PeerNode| node.addr.host == host;
         // Several nodes may run on one machine.
-        if let Some(other) = peers().find(has_host).filter(|_| !peers().filter(has_host).any(|node| node.id == local_id)) {
+        if let Some(other) =
+            peers().find(has_host).filter(|_| !peers().filter(has_host).any(|node| node.id == local_id))
+        {
             warnings.push(format!(
-                "external.{key} is the address of node {}: node {local_id} would send its clients there. Give each node its own address",
+                "external.{key} is the address of node {}: node {local_id} would send its clients there. Give each \
+                 node its own address",
                 other.id
             ));
         }
@@ -273,17 +319,24 @@ fn warn_copied_addresses(config: &Config, warnings: &mut Vec<String>) {
 fn warn_offline_after(config: &Config, warnings: &mut Vec<String>) {
     let Some(after) = config.webhook.offline_after.filter(|time| !time.is_zero()) else { return };
     if !config.requires_tokens() {
-        warnings.push("no effect: webhook.offlineAfter: without tokenAuthOn, msg.offline lists every receiver at once".into());
+        warnings.push(
+            "no effect: webhook.offlineAfter: without tokenAuthOn, msg.offline lists every receiver at once".into(),
+        );
     }
     let retry = &config.message_retry;
     if after > retry.interval * retry.max_count {
-        warnings.push("webhook.offlineAfter is longer than all retries of messageRetry, so it never triggers msg.offline".into());
+        warnings.push(
+            "webhook.offlineAfter is longer than all retries of messageRetry, so it never triggers msg.offline".into(),
+        );
     }
 }
 
 fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String>) {
     for name in config.auth.users.iter().flat_map(|user| unknown_resources(user.expose())) {
-        warnings.push(format!("no effect: auth.users: there is no resource {name:?}; there are *, {}", RESOURCES.join(", ")));
+        warnings.push(format!(
+            "no effect: auth.users: there is no resource {name:?}; there are *, {}",
+            RESOURCES.join(", ")
+        ));
     }
     let types = config.retention.types.iter().map(|(kind, limits)| (format!("types.{kind}.maxAge"), limits.max_age));
     for (key, age) in types.chain([("maxAge".to_owned(), config.retention.max_age)]) {
@@ -315,7 +368,8 @@ fn add_warnings(config: &Config, sources: &KeySources, warnings: &mut Vec<String
     warn_copied_addresses(config, warnings);
     access::add_warnings(config, sources, warnings);
     if !config.tls_files().1.as_os_str().is_empty() && config.tls_listeners().is_empty() {
-        warnings.push("the certificate has no effect: none of wssAddr, tlsAddr, httpsAddr and clients.tls is set".into());
+        warnings
+            .push("the certificate has no effect: none of wssAddr, tlsAddr, httpsAddr and clients.tls is set".into());
     }
     if config.conn_idle_time < IDLE_TIME_WARN_BELOW {
         warnings.push("connIdleTime is below 150s: some SDKs ping every 2 minutes".into());

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Hysteresis: a full disk counts as full until the free space exceeds the reserve by 1/8. This keeps the state from flapping while files are created
-/// and deleted.
+/// Hysteresis: a full disk counts as full until the free space exceeds the reserve by 1/8. This keeps the state from
+/// flapping while files are created and deleted.
 const HYSTERESIS_DIVISOR: u64 = 8;
 
 /// Space on the disk that contains a given folder.
@@ -14,14 +14,16 @@ pub struct DiskSpace {
     pub folder: PathBuf,
     /// Space that this process can still write. Unit: bytes.
     pub free_bytes: u64,
-    /// Space that files use. `used + free` can be less than `total_bytes`, because some space is reserved for root. Unit: bytes.
+    /// Space that files use. `used + free` can be less than `total_bytes`, because some space is reserved for root.
+    /// Unit: bytes.
     pub used_bytes: u64,
     /// Size of the whole disk. Unit: bytes.
     pub total_bytes: u64,
 }
 
 impl DiskSpace {
-    /// Reads the space of the disk that contains `folder`. If the folder does not exist, its nearest existing parent is used.
+    /// Reads the space of the disk that contains `folder`. If the folder does not exist, its nearest existing parent is
+    /// used.
     ///
     /// # Errors
     /// The kernel returned an error.
@@ -30,7 +32,12 @@ impl DiskSpace {
         let stat = rustix::fs::statvfs(existing)?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
         let used_bytes = bytes(stat.f_blocks.saturating_sub(stat.f_bfree));
-        Ok(Self { folder: folder.into(), free_bytes: bytes(stat.f_bavail), used_bytes, total_bytes: bytes(stat.f_blocks) })
+        Ok(Self {
+            folder: folder.into(),
+            free_bytes: bytes(stat.f_bavail),
+            used_bytes,
+            total_bytes: bytes(stat.f_blocks),
+        })
     }
 
     /// True when less than `reserve_bytes` bytes are free. `was_full` is the previous result.
@@ -47,7 +54,8 @@ impl DiskSpace {
             String::new()
         };
         format!(
-            "the disk of {folder} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until there is room. Delete or move files, or enlarge the disk{small_disk_hint}",
+            "the disk of {folder} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored \
+             here until there is room. Delete or move files, or enlarge the disk{small_disk_hint}",
             mb(self.free_bytes),
             mb(reserve_bytes)
         )
@@ -67,11 +75,22 @@ mod tests {
             total_bytes: total_mb << 20,
         };
         let reserve_bytes = 800_u64 << 20;
-        assert!(disk_space(799, 9000).is_full(reserve_bytes, false) && !disk_space(800, 9000).is_full(reserve_bytes, false));
-        assert!(disk_space(899, 9000).is_full(reserve_bytes, true) && !disk_space(900, 9000).is_full(reserve_bytes, true));
+        assert!(
+            disk_space(799, 9000).is_full(reserve_bytes, false) && !disk_space(800, 9000).is_full(reserve_bytes, false)
+        );
+        assert!(
+            disk_space(899, 9000).is_full(reserve_bytes, true) && !disk_space(900, 9000).is_full(reserve_bytes, true)
+        );
         let text = disk_space(799, 9000).full_message(reserve_bytes);
-        assert!(text.contains("disk of /srv/raft") && text.contains("799 MB free") && !text.contains("lower"), "{text}");
-        assert!(disk_space(500, 1000).full_message(reserve_bytes).contains("lower storage.diskReserve: the whole disk has 1000 MB"));
+        assert!(
+            text.contains("disk of /srv/raft") && text.contains("799 MB free") && !text.contains("lower"),
+            "{text}"
+        );
+        assert!(
+            disk_space(500, 1000)
+                .full_message(reserve_bytes)
+                .contains("lower storage.diskReserve: the whole disk has 1000 MB")
+        );
     }
 
     #[test]

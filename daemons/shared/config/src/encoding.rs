@@ -1,13 +1,14 @@
 //! Decodes the configuration file, whatever encoding an editor used.
 //!
-//! UTF-8 and UTF-16 are detected. Any other encoding must be named in the file. It is not guessed, because the same bytes are valid text in several
-//! encodings.
+//! UTF-8 and UTF-16 are detected. Any other encoding must be named in the file. It is not guessed, because the same
+//! bytes are valid text in several encodings.
 
 use encoding_rs::{Encoding, GB18030, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 /// Replaces a byte in an unknown encoding.
 const REPLACEMENT: char = char::REPLACEMENT_CHARACTER;
-/// Most common encodings of Chinese and Western editors. An error message shows an undecodable line in each of them, so that the user can choose.
+/// Most common encodings of Chinese and Western editors. An error message shows an undecodable line in each of them, so
+/// that the user can choose.
 const LIKELY_ENCODINGS: [&Encoding; 2] = [GB18030, WINDOWS_1252];
 
 /// A decoded file.
@@ -15,7 +16,8 @@ const LIKELY_ENCODINGS: [&Encoding; 2] = [GB18030, WINDOWS_1252];
 pub(crate) enum Decoded {
     /// Its text.
     Text(String),
-    /// Text in an unknown encoding, with [`REPLACEMENT`] for every byte that is not ASCII. If these are only in comments, the text is usable.
+    /// Text in an unknown encoding, with [`REPLACEMENT`] for every byte that is not ASCII. If these are only in
+    /// comments, the text is usable.
     Lossy(String),
 }
 
@@ -27,15 +29,15 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Decoded, (usize, String)> {
     let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let lossy_text = Encoding::for_bom(bytes).map(|(encoding, _)| encoding);
     let text = match lossy_text.or_else(|| detect_utf16(bytes)) {
-        Some(encoding) => {
-            decode_strict(encoding, bytes).ok_or_else(|| (1, format!("the file is damaged: it begins as {}", encoding.name())))?
-        }
+        Some(encoding) => decode_strict(encoding, bytes)
+            .ok_or_else(|| (1, format!("the file is damaged: it begins as {}", encoding.name())))?,
         None => match (std::str::from_utf8(bytes), declared_encoding(bytes)) {
             (Ok(text), _) => text.to_owned(),
             (Err(_), Some(encoding)) => decode_strict(encoding, bytes)
                 .ok_or_else(|| (1, format!("the file names {} as its encoding and is in another", encoding.name())))?,
             (Err(_), None) => {
-                let lossy_text: String = bytes.iter().map(|b| if b.is_ascii() { char::from(*b) } else { REPLACEMENT }).collect();
+                let lossy_text: String =
+                    bytes.iter().map(|b| if b.is_ascii() { char::from(*b) } else { REPLACEMENT }).collect();
                 return Ok(Decoded::Lossy(normalize_newlines(lossy_text)));
             }
         },
@@ -47,7 +49,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Decoded, (usize, String)> {
     }
 }
 
-/// Converts line ends. Some editors write only a carriage return, which would make the whole file one line, or even one comment.
+/// Converts line ends. Some editors write only a carriage return, which would make the whole file one line, or even one
+/// comment.
 fn normalize_newlines(text: String) -> String {
     if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text }
 }
@@ -87,7 +90,8 @@ fn detect_utf16(bytes: &[u8]) -> Option<&'static Encoding> {
     }
 }
 
-/// Returns the encoding that is named in one of the first two lines, in the format of Python, Emacs and Vim: `coding: gbk`, `fileencoding=gbk`.
+/// Returns the encoding that is named in one of the first two lines, in the format of Python, Emacs and Vim:
+/// `coding: gbk`, `fileencoding=gbk`.
 fn declared_encoding(bytes: &[u8]) -> Option<&'static Encoding> {
     bytes.split(|b| matches!(b, b'\r' | b'\n')).filter(|line| !line.is_empty()).take(2).find_map(|line| {
         let line = String::from_utf8_lossy(line);
@@ -132,8 +136,15 @@ mod tests {
             let content = format!("{line}\n{TEXT}");
             assert_eq!(text(&GB18030.encode(&content).0), content);
         }
-        assert_eq!(text(b"# coding: windows-1252\njwt: {issuer: caf\xe9}"), "# coding: windows-1252\njwt: {issuer: café}");
-        assert_eq!(text(format!("# coding: gbk\n{TEXT}").as_bytes()), format!("# coding: gbk\n{TEXT}"), "it was saved as UTF-8 since");
+        assert_eq!(
+            text(b"# coding: windows-1252\njwt: {issuer: caf\xe9}"),
+            "# coding: windows-1252\njwt: {issuer: café}"
+        );
+        assert_eq!(
+            text(format!("# coding: gbk\n{TEXT}").as_bytes()),
+            format!("# coding: gbk\n{TEXT}"),
+            "it was saved as UTF-8 since"
+        );
         assert!(decode(b"# coding: gbk\nrootDir: /\xff\xff").unwrap_err().1.contains("is in another"));
     }
 
@@ -145,7 +156,9 @@ mod tests {
         assert!(lossy_text.lines().all(has_undecodable));
         let advice = encoding_advice(&bytes, 2, false);
         assert!(
-            advice.contains("`rootDir: /数据` as gb18030") && advice.contains("as windows-1252") && advice.contains("# coding: gbk"),
+            advice.contains("`rootDir: /数据` as gb18030")
+                && advice.contains("as windows-1252")
+                && advice.contains("# coding: gbk"),
             "{advice}"
         );
         assert!(!encoding_advice(&bytes, 2, true).contains("rootDir"));

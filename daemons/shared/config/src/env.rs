@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// Environment variables and the working folder. A variable that is not valid UTF-8 is skipped, unless its name begins with `WK_`.
-/// In that case its invalid bytes become replacement characters.
+/// Environment variables and the working folder. A variable that is not valid UTF-8 is skipped, unless its name begins
+/// with `WK_`. In that case its invalid bytes become replacement characters.
 #[derive(Debug, Clone, Default)]
 pub struct Env {
     vars: BTreeMap<String, String>,

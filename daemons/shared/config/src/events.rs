@@ -27,7 +27,11 @@ impl Webhook {
 
     /// Returns the names of all endpoints that want this event.
     pub fn subscribers(&self, event: &str) -> Vec<&str> {
-        let others = self.endpoints.iter().filter(|endpoint| endpoint.subscribes_to(event)).map(|endpoint| endpoint.name.as_str());
+        let others = self
+            .endpoints
+            .iter()
+            .filter(|endpoint| endpoint.subscribes_to(event))
+            .map(|endpoint| endpoint.name.as_str());
         self.subscribes_to(event).then_some(DEFAULT_ENDPOINT).into_iter().chain(others).collect()
     }
 }
@@ -55,10 +59,20 @@ mod tests {
             focus_events: focus.iter().map(|&event| event.into()).collect(),
             ..Webhook::default()
         };
-        assert!(!webhook("", "", &[]).subscribes_to(MSG_NOTIFY) && !webhook("", "", &[MSG_NOTIFY]).subscribes_to(MSG_NOTIFY));
-        assert!(webhook("http://b", "", &[]).subscribes_to(MSG_OFFLINE) && webhook("", "b:1", &[]).subscribes_to(MSG_OFFLINE));
+        assert!(
+            !webhook("", "", &[]).subscribes_to(MSG_NOTIFY)
+                && !webhook("", "", &[MSG_NOTIFY]).subscribes_to(MSG_NOTIFY)
+        );
+        assert!(
+            webhook("http://b", "", &[]).subscribes_to(MSG_OFFLINE)
+                && webhook("", "b:1", &[]).subscribes_to(MSG_OFFLINE)
+        );
         let filtered = webhook("http://b", "", &["msg.offline", "msg"]);
-        assert!(filtered.subscribes_to(MSG_OFFLINE) && !filtered.subscribes_to(MSG_NOTIFY) && !filtered.subscribes_to(USER_ONLINE_STATUS));
+        assert!(
+            filtered.subscribes_to(MSG_OFFLINE)
+                && !filtered.subscribes_to(MSG_NOTIFY)
+                && !filtered.subscribes_to(USER_ONLINE_STATUS)
+        );
         let endpoint = |name: &str, events: Vec<String>| Endpoint { name: name.into(), events, ..Endpoint::default() };
         let endpoints = vec![endpoint("a", Vec::new()), endpoint("b", vec![MSG_NOTIFY.into()])];
         let all = Webhook { endpoints, ..filtered };

@@ -66,8 +66,8 @@ pub(crate) fn parse(name: &str, text: &str) -> ParsedFile {
     flattener.parsed
 }
 
-/// Returns the numbers (from 1) of the lines whose key or value is in an unknown encoding, each with a flag that is true if the line may contain a
-/// secret. Comments in an unknown encoding are ignored.
+/// Returns the numbers (from 1) of the lines whose key or value is in an unknown encoding, each with a flag that is
+/// true if the line may contain a secret. Comments in an unknown encoding are ignored.
 pub(crate) fn undecodable_lines(lossy_text: &str) -> BTreeMap<usize, bool> {
     let parsed = parse("", lossy_text);
     let lines = || (1..).zip(lossy_text.lines()).filter(|(_, line)| encoding::has_undecodable(line));
@@ -77,10 +77,13 @@ pub(crate) fn undecodable_lines(lossy_text: &str) -> BTreeMap<usize, bool> {
             .values()
             .filter(|entry| encoding::has_undecodable(&entry.key) || encoding::has_undecodable(&entry.raw.to_text()));
         // Items of a list are in their own lines below the key.
-        let first_line = |entry: &Entry| lines().map(|(line_number, _)| line_number).find(|line_number| *line_number as u64 >= entry.line);
+        let first_line = |entry: &Entry| {
+            lines().map(|(line_number, _)| line_number).find(|line_number| *line_number as u64 >= entry.line)
+        };
         return entries.filter_map(|entry| Some((first_line(entry)?, is_secret_key(&entry.key)))).collect();
     }
-    let uncommented = lines().map(|(line_number, line)| (line_number, line.trim_start())).filter(|(_, line)| !line.starts_with('#'));
+    let uncommented =
+        lines().map(|(line_number, line)| (line_number, line.trim_start())).filter(|(_, line)| !line.starts_with('#'));
     uncommented.map(|(line_number, line)| (line_number, may_be_secret(line))).collect()
 }
 
@@ -109,7 +112,9 @@ fn advice(line: &str) -> &'static str {
 
 /// True when a line may contain a secret. A list item may be a password, because its key is in another line.
 fn may_be_secret(line: &str) -> bool {
-    line.split(|c: char| !c.is_ascii_alphanumeric()).next().is_none_or(|key| key.is_empty() || is_secret_key(key) || key == "users")
+    line.split(|c: char| !c.is_ascii_alphanumeric())
+        .next()
+        .is_none_or(|key| key.is_empty() || is_secret_key(key) || key == "users")
 }
 
 struct Flattener<'a> {
@@ -145,7 +150,8 @@ impl Flattener<'_> {
                 continue;
             };
             let path = if prefix.is_empty() { name } else { format!("{prefix}.{name}") };
-            let empty_section_above = empty_section.take().filter(|(_, last_line)| last_line + 1 == line).map(|(section, _)| section);
+            let empty_section_above =
+                empty_section.take().filter(|(_, last_line)| last_line + 1 == line).map(|(section, _)| section);
             empty_section = empty_section_above.clone().map(|section| (section, line));
             match &yaml_node.value {
                 YamlNode::Null => empty_section = Some(((path, line), line)),
@@ -164,8 +170,10 @@ impl Flattener<'_> {
                 },
                 YamlNode::Map(_) => {
                     if let Some(first_line) = sections.insert(path.to_ascii_lowercase(), line) {
-                        let text =
-                            format!("{path} occurs twice, in lines {first_line} and {line} of {}: both are used; merge them", self.name);
+                        let text = format!(
+                            "{path} occurs twice, in lines {first_line} and {line} of {}: both are used; merge them",
+                            self.name
+                        );
                         self.parsed.warnings.push(text);
                     }
                     if let YamlNode::Map(pairs) = yaml_node.value {
@@ -263,7 +271,8 @@ impl<'de> Visitor<'de> for NodeVisitor {
         f.write_str("a configuration value")
     }
 
-    scalars!(visit_bool: bool, visit_i64: i64, visit_i128: i128, visit_u64: u64, visit_u128: u128, visit_f64: f64, visit_char: char);
+    scalars!(visit_bool: bool, visit_i64: i64, visit_i128: i128, visit_u64: u64, visit_u128: u128, visit_f64: f64,
+        visit_char: char);
 
     fn visit_str<E>(self, v: &str) -> Result<YamlNode, E> {
         Ok(YamlNode::Text(v.to_owned()))

@@ -10,7 +10,8 @@ const SECTIONS_MAX: usize = 3;
 /// Lists whose items are sections.
 const LIST_KEYS: [&str; 2] = ["webhook.endpoints", "alerts.receivers"];
 
-/// Returns advice about an unknown key, to append to a message; empty if no key is similar. `known_keys` maps keys in lower case to their documented form.
+/// Returns advice about an unknown key, to append to a message; empty if no key is similar. `known_keys` maps keys in
+/// lower case to their documented form.
 pub(crate) fn unknown_key_hint(entry: &Entry, known_keys: &BTreeMap<String, String>) -> String {
     let lower = entry.key.to_ascii_lowercase();
     let mut suffixes = LIST_KEYS.iter().filter_map(|list| lower.strip_prefix(list));
@@ -23,10 +24,13 @@ pub(crate) fn unknown_key_hint(entry: &Entry, known_keys: &BTreeMap<String, Stri
     if known_keys.keys().any(|key| is_in_section(key, &lower)) {
         return ", it is a section: write its keys below it, indented, each as `key: value`".to_owned();
     }
-    if let Some(key) = known_keys.iter().find_map(|(key, documented_key)| is_in_section(&lower, key).then_some(documented_key)) {
+    if let Some(key) =
+        known_keys.iter().find_map(|(key, documented_key)| is_in_section(&lower, key).then_some(documented_key))
+    {
         return format!(", {key} takes a value and no keys");
     }
-    let nearest = known_keys.iter().map(|(k, documented_key)| (strsim::damerau_levenshtein(k, &lower), documented_key)).min();
+    let nearest =
+        known_keys.iter().map(|(k, documented_key)| (strsim::damerau_levenshtein(k, &lower), documented_key)).min();
     let nearest = |distance_max: usize| {
         nearest
             .filter(|(distance, _)| *distance <= distance_max && distance * 2 < lower.len())

@@ -1,11 +1,11 @@
 //! The whole configuration file: schema, defaults, environment, validation.
 //!
-//! The keys and the `WK_` environment names are those of the original's `wukongim.yaml` (`docs/protocol/configuration.md`), with additional sections.
-//! The supervisor loads the configuration once and passes the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in
-//! the same way.
+//! The keys and the `WK_` environment names are those of the original's `wukongim.yaml`
+//! (`docs/protocol/configuration.md`), with additional sections. The supervisor loads the configuration once and passes
+//! the resolved [`Config`] to every daemon as JSON. A daemon without a supervisor loads it in the same way.
 //!
-//! Only these functions do I/O: [`Env::from_process`], [`load_file`], and those that read the state of the machine, such as [`DiskSpace::for_folder`],
-//! [`memory_limits`] and [`runtime_dir`].
+//! Only these functions do I/O: [`Env::from_process`], [`load_file`], and those that read the state of the machine,
+//! such as [`DiskSpace::for_folder`], [`memory_limits`] and [`runtime_dir`].
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -45,4 +45,6 @@ pub use relocate::relocate;
 pub use runtime::{RUNTIME_BASE_BYTES_MAX, RuntimeError, is_trusted_base, runtime_bases, runtime_dir};
 pub use schema::*;
 pub use shared_settings::differing_settings;
-pub use value::{ByteSize, Exact, HostPort, ListenAddr, Network, Orphans, ParseNetworkError, PeerNode, Restart, Role, Secret};
+pub use value::{
+    ByteSize, Exact, HostPort, ListenAddr, Network, Orphans, ParseNetworkError, PeerNode, Restart, Role, Secret,
+};

@@ -1,4 +1,5 @@
-//! Loads the configuration. Priority, from low to high: default, file, environment, flag. All problems are reported, not only the first.
+//! Loads the configuration. Priority, from low to high: default, file, environment, flag. All problems are reported,
+//! not only the first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -20,7 +21,8 @@ use crate::{key_hints, plausibility};
 const FILE_BYTES_MAX: usize = 1 << 20;
 /// Prefix of environment variables for keys.
 const ENV_PREFIX: &str = "WK_";
-/// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by tools and tests.
+/// Prefixes of `WK_` variables that are not configuration keys. They are used to launch daemons, for logging, or by
+/// tools and tests.
 const NON_CONFIG_VARS: &[&str] = &[
     "WK_INSTANCE",
     "WK_LISTEN_",
@@ -63,16 +65,19 @@ pub struct LoadedConfig {
     pub config: Config,
     /// Warnings of one line each, to be logged once.
     pub warnings: Vec<String>,
-    /// Source of each key that was set, by its name in lower case: `wukongim.yaml:12`, `environment WK_ADDR`, `flag --data`.
+    /// Source of each key that was set, by its name in lower case: `wukongim.yaml:12`, `environment WK_ADDR`,
+    /// `flag --data`.
     pub sources: BTreeMap<String, String>,
-    /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning ([`Problem::to_ignored_warning`]). `check` and
-    /// `reload` refuse them.
+    /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning
+    /// ([`Problem::to_ignored_warning`]). `check` and `reload` refuse them.
     pub ignored_values: Vec<Problem>,
-    /// Overridden values, by key in lower case. Each text names the source with the next lower priority and its value: `wukongim.yaml:1 says /data`.
+    /// Overridden values, by key in lower case. Each text names the source with the next lower priority and its value:
+    /// `wukongim.yaml:1 says /data`.
     pub overridden: BTreeMap<String, String>,
 }
 
-/// Reads the file `path`, if it is given, and loads the configuration. A missing file is a problem unless `ignore_missing` is true.
+/// Reads the file `path`, if it is given, and loads the configuration. A missing file is a problem unless
+/// `ignore_missing` is true.
 ///
 /// # Errors
 /// [`ConfigError`] with every problem.
@@ -91,8 +96,9 @@ pub fn load_file(path: Option<&Path>, ignore_missing: bool, inputs: &Inputs<'_>)
         Ok(Decoded::Lossy(lossy_text)) => {
             let lines = file::undecodable_lines(&lossy_text);
             if !lines.is_empty() {
-                let problem =
-                    |(line, is_secret)| file_problem(&format!("{file_name}:{line}"), &encoding::encoding_advice(&bytes, line, is_secret));
+                let problem = |(line, is_secret)| {
+                    file_problem(&format!("{file_name}:{line}"), &encoding::encoding_advice(&bytes, line, is_secret))
+                };
                 return Err(ConfigError { problems: lines.into_iter().map(problem).collect() });
             }
             lossy_text
@@ -123,9 +129,15 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
         loader.warnings = parsed.warnings;
         loader.typos = parsed.typos;
     }
-    loader.vars = inputs.env.iter().filter(|(name, _)| name.starts_with(ENV_PREFIX)).map(|(k, v)| (k.to_owned(), v.to_owned())).collect();
+    loader.vars = inputs
+        .env
+        .iter()
+        .filter(|(name, _)| name.starts_with(ENV_PREFIX))
+        .map(|(k, v)| (k.to_owned(), v.to_owned()))
+        .collect();
     loader.ignored_keys = inputs.ignored_keys.iter().map(|key| key.to_ascii_lowercase()).collect();
-    loader.flags = inputs.flags.iter().map(|(k, v, f)| (k.to_ascii_lowercase(), (v.clone(), (*f).to_owned()))).collect();
+    loader.flags =
+        inputs.flags.iter().map(|(k, v, f)| (k.to_ascii_lowercase(), (v.clone(), (*f).to_owned()))).collect();
     let mut config = Config::default();
     config.walk(&mut loader);
     loader.report_unknown_keys(inputs.strict);
@@ -134,7 +146,8 @@ pub fn load(inputs: &Inputs<'_>) -> Result<LoadedConfig, ConfigError> {
     paths::resolve(&mut config, &inputs.env, &loader.sources, is_from_original, &mut loader.warnings);
     check::clear_unused_bad_urls(&mut config, &mut loader.warnings);
     check::check(&config, &loader.sources, &mut loader.problems, &mut loader.warnings);
-    // Drop all problems of keys that are treated as not set, such as a duplicate, or a default that conflicts with other values.
+    // Drop all problems of keys that are treated as not set, such as a duplicate, or a default that conflicts with
+    // other values.
     loader.problems.retain(|problem| !loader.ignored_keys.contains(&problem.key.to_ascii_lowercase()));
     if loader.problems.is_empty() {
         let Loader { warnings, sources, ignored_values, overridden, .. } = loader;
@@ -150,7 +163,13 @@ fn file_error(source: &str, text: &str) -> ConfigError {
 }
 
 fn file_problem(source: &str, text: &str) -> Problem {
-    Problem { component: "config", key: String::new(), value: String::new(), allowed: text.to_owned(), source: source.to_owned() }
+    Problem {
+        component: "config",
+        key: String::new(),
+        value: String::new(),
+        allowed: text.to_owned(),
+        source: source.to_owned(),
+    }
 }
 
 /// Keys that were set, in lower case, with their source.
@@ -235,7 +254,14 @@ impl KeyVisitor for Loader {
 }
 
 impl Loader {
-    fn set(&mut self, path: &str, raw: &RawValue, source: String, target: &mut dyn Value, constraint: Option<&dyn Constraint>) {
+    fn set(
+        &mut self,
+        path: &str,
+        raw: &RawValue,
+        source: String,
+        target: &mut dyn Value,
+        constraint: Option<&dyn Constraint>,
+    ) {
         if let Some(allowed) = plausibility::mistake_advice(path, raw, target, constraint) {
             self.ignored_values.push(problem(path, raw, allowed, source));
             return;
@@ -243,7 +269,13 @@ impl Loader {
         let allowed = match target.set(raw) {
             Ok(false) => return,
             Ok(true) => match constraint.and_then(|c| c.violation(target)) {
-                None => return self.record(path, if target.is_secret() { "***".to_owned() } else { target.show() }, source),
+                None => {
+                    return self.record(
+                        path,
+                        if target.is_secret() { "***".to_owned() } else { target.show() },
+                        source,
+                    );
+                }
                 Some(allowed) => allowed,
             },
             Err(allowed) => allowed,
@@ -256,7 +288,8 @@ impl Loader {
         // An invalid value from a lower source no longer matters.
         self.ignored_values.retain(|problem| problem.key != path);
         let key = path.to_ascii_lowercase();
-        let previous = self.sources.insert(key.clone(), source).zip(self.current_values.insert(key.clone(), value.clone()));
+        let previous =
+            self.sources.insert(key.clone(), source).zip(self.current_values.insert(key.clone(), value.clone()));
         if let Some((source, other)) = previous.filter(|(_, other)| *other != value) {
             self.overridden.insert(key, format!("{source} says {other}"));
         }
@@ -274,7 +307,8 @@ impl Loader {
                 {
                     let source = format!("{}:{}", self.file_name, entry.line);
                     let text = format!(
-                        "{documented_key} ({source}) follows {section} in line {line} but is not in it: indent it if it belongs there"
+                        "{documented_key} ({source}) follows {section} in line {line} but is not in it: indent it if \
+                         it belongs there"
                     );
                     self.warnings.push(text);
                 }
@@ -292,12 +326,20 @@ impl Loader {
             if strict || is_in_new_section(lower) {
                 let allowed = format!("a known key{hint}");
                 let value = entry.raw.to_text();
-                self.problems.push(Problem { component: component_for_key(&entry.key), key: entry.key.clone(), value, allowed, source });
+                self.problems.push(Problem {
+                    component: component_for_key(&entry.key),
+                    key: entry.key.clone(),
+                    value,
+                    allowed,
+                    source,
+                });
             } else {
                 self.warnings.push(format!("unknown key: {} ({source}){hint}", entry.key));
             }
         }
-        for (name, _) in self.vars.iter().filter(|(name, _)| !NON_CONFIG_VARS.iter().any(|other| name.starts_with(other))) {
+        for (name, _) in
+            self.vars.iter().filter(|(name, _)| !NON_CONFIG_VARS.iter().any(|other| name.starts_with(other)))
+        {
             if !self.known_keys.values().any(|key| is_env_var_for(name, key)) {
                 self.warnings.push(format!("no effect: environment {name}"));
             }
@@ -320,7 +362,8 @@ fn join_key(prefix: &[String], key: &str) -> String {
 }
 
 impl Loader {
-    /// Reports the typos that no other message has mentioned. They are in values that were accepted, or in lines that YAML joined to another line.
+    /// Reports the typos that no other message has mentioned. They are in values that were accepted, or in lines that
+    /// YAML joined to another line.
     fn report_remaining_typos(&mut self, strict: bool) {
         for (line, typo) in std::mem::take(&mut self.typos) {
             let source = format!("{}:{line}", self.file_name);
@@ -349,7 +392,8 @@ pub(crate) fn is_secret_key(path: &str) -> bool {
     let lower = path.to_ascii_lowercase();
     let is_receiver = lower.starts_with("alerts.receivers") && lower.ends_with("url");
     is_receiver
-        || ["token", "secret", "auth.users", "password", "plugin.env"].iter().any(|part| lower.contains(part)) && lower != "tokenauthon"
+        || ["token", "secret", "auth.users", "password", "plugin.env"].iter().any(|part| lower.contains(part))
+            && lower != "tokenauthon"
 }
 
 /// Collects (key, text, is secret) for every field.
@@ -422,11 +466,19 @@ pub enum JsonError {
 }
 
 impl Config {
-    /// Returns (key, value) of every field in the order of the schema, with secrets as `***`. This is the effective configuration for operators.
+    /// Returns (key, value) of every field in the order of the schema, with secrets as `***`. This is the effective
+    /// configuration for operators.
     #[must_use]
     pub fn entries(&self) -> Vec<(String, String)> {
         let mask_secret = |(k, v, secret): (_, String, _)| {
-            (k, if secret { "***".to_owned() } else { v.trim_end_matches(ITEM_TERMINATOR).replace(ITEM_TERMINATOR, " ") })
+            (
+                k,
+                if secret {
+                    "***".to_owned()
+                } else {
+                    v.trim_end_matches(ITEM_TERMINATOR).replace(ITEM_TERMINATOR, " ")
+                },
+            )
         };
         self.dump(format_human).into_iter().map(mask_secret).collect()
     }
@@ -444,8 +496,8 @@ impl Config {
         self.dump(|value| value.show()).into_iter().map(|(k, v, _)| (k, v)).collect()
     }
 
-    /// Reads the output of [`Config::to_json`], also from another version, because programs are upgraded one by one. Missing keys get their defaults,
-    /// and unknown keys are ignored.
+    /// Reads the output of [`Config::to_json`], also from another version, because programs are upgraded one by one.
+    /// Missing keys get their defaults, and unknown keys are ignored.
     ///
     /// # Errors
     /// [`JsonError`] for other text, or for a value that this version refuses.
@@ -454,7 +506,8 @@ impl Config {
         refused.pop().map_or(Ok(config), |key| Err(JsonError::Key(key)))
     }
 
-    /// Like [`Config::from_json`], but a value that this version refuses is replaced by the default. Also returns the keys of these values.
+    /// Like [`Config::from_json`], but a value that this version refuses is replaced by the default. Also returns the
+    /// keys of these values.
     ///
     /// # Errors
     /// [`JsonError`] for other text.

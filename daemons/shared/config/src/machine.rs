@@ -18,8 +18,9 @@ pub fn local_ip_for(remote: SocketAddr) -> io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Returns the address that this machine uses to reach the internet. In a closed network it is the address in that network. While there is no
-/// network, it is the last known address, or else the loopback address. The address may change while a process runs.
+/// Returns the address that this machine uses to reach the internet. In a closed network it is the address in that
+/// network. While there is no network, it is the last known address, or else the loopback address. The address may
+/// change while a process runs.
 pub fn machine_ip() -> IpAddr {
     static LAST_IP: Mutex<IpAddr> = Mutex::new(IpAddr::V4(Ipv4Addr::LOCALHOST));
     let found = detect_ip();
@@ -36,8 +37,8 @@ fn detect_ip() -> Option<IpAddr> {
     local_ip_for(test_net_addr).ok().or_else(lan_ip)
 }
 
-/// Returns an address in a network of this machine. `routes` is the text of `/proc/net/route`. `is_physical` returns true for a physical interface, and
-/// false for a bridge of containers.
+/// Returns an address in a network of this machine. `routes` is the text of `/proc/net/route`. `is_physical` returns
+/// true for a physical interface, and false for a bridge of containers.
 fn lan_address(routes: &str, is_physical: impl Fn(&str) -> bool) -> Option<SocketAddr> {
     let network = |line: &str| {
         let mut fields = line.split_ascii_whitespace();
@@ -58,7 +59,8 @@ impl Cluster {
 
     /// True when another node creates the cluster: this node has a seed, or another initial node has a lower number.
     pub fn joins_existing(&self) -> bool {
-        self.seed.iter().any(|peer| peer.id != self.node_id) || self.init_nodes.iter().any(|peer| peer.id < self.node_id)
+        self.seed.iter().any(|peer| peer.id != self.node_id)
+            || self.init_nodes.iter().any(|peer| peer.id < self.node_id)
     }
 }
 
@@ -79,8 +81,11 @@ mod tests {
     #[cfg(target_endian = "little")]
     #[test]
     fn finds_lan_address_without_default_route() {
-        let routes = "Iface\tDestination\tGateway\tFlags\ndocker0\t000011AC\t00000000\t0001\neth0\t0001A8C0\t00000000\t0001\n";
-        let lan_ip = |physical: &str| lan_address(routes, |interface| interface == physical).map(|address| address.ip().to_string());
+        let routes =
+            "Iface\tDestination\tGateway\tFlags\ndocker0\t000011AC\t00000000\t0001\neth0\t0001A8C0\t00000000\t0001\n";
+        let lan_ip = |physical: &str| {
+            lan_address(routes, |interface| interface == physical).map(|address| address.ip().to_string())
+        };
         assert_eq!([lan_ip("eth0"), lan_ip("")], [Some("192.168.1.1".to_owned()), Some("172.17.0.1".to_owned())]);
         assert_eq!(lan_address("Iface\tDestination\n", |_| true), None);
     }

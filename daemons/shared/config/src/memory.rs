@@ -6,8 +6,9 @@ use std::path::Path;
 /// Cgroup v1 represents "no limit" by a number above this value.
 const CGROUP_V1_UNLIMITED: u64 = 1 << 62;
 
-/// Returns the memory limits of a process's control groups and of their parents, for cgroup v2 and v1. Groups without a limit are skipped.
-/// Unit: bytes. `root` is the mount point, `/sys/fs/cgroup`. `cgroups` is the text of `/proc/<pid>/cgroup`.
+/// Returns the memory limits of a process's control groups and of their parents, for cgroup v2 and v1. Groups without a
+/// limit are skipped. Unit: bytes. `root` is the mount point, `/sys/fs/cgroup`. `cgroups` is the text of
+/// `/proc/<pid>/cgroup`.
 #[must_use]
 pub fn memory_limits(root: &Path, cgroups: &str) -> Vec<u64> {
     let mut limits = Vec::new();
@@ -16,7 +17,9 @@ pub fn memory_limits(root: &Path, cgroups: &str) -> Vec<u64> {
         let (Some(controllers), Some(group)) = (parts.next(), parts.next()) else { continue };
         let (mount, file) = match controllers {
             "" => (root.to_path_buf(), "memory.max"),
-            list if list.split(',').any(|controller| controller == "memory") => (root.join("memory"), "memory.limit_in_bytes"),
+            list if list.split(',').any(|controller| controller == "memory") => {
+                (root.join("memory"), "memory.limit_in_bytes")
+            }
             _ => continue,
         };
         // A container may see its own group as the root. Then the path does not exist, and the root has the limit.
@@ -57,6 +60,10 @@ mod tests {
         write(&root.path().join("memory"), "9223372036854771712\n");
         assert_eq!(memory_limits(root.path(), "9:memory:/docker/abc\n0::/docker/abc\n"), [512 << 20]);
         write(&root.path().join("memory"), "268435456\n");
-        assert_eq!(memory_limits(root.path(), "9:memory:/seen/from/outside\n"), [256 << 20], "the root of a container's mount");
+        assert_eq!(
+            memory_limits(root.path(), "9:memory:/seen/from/outside\n"),
+            [256 << 20],
+            "the root of a container's mount"
+        );
     }
 }

@@ -8,15 +8,22 @@ use crate::load::KeySources;
 use crate::schema::{Config, Mode};
 use crate::value::ListenAddr;
 
-/// Sets the values that depend on other keys or on the machine: folders, and which machines can reach the API by default. `is_from_original` is true when the
-/// file has keys that only the original uses.
-pub(crate) fn resolve(config: &mut Config, env: &Env, sources: &KeySources, is_from_original: bool, warnings: &mut Vec<String>) {
+/// Sets the values that depend on other keys or on the machine: folders, and which machines can reach the API by
+/// default. `is_from_original` is true when the file has keys that only the original uses.
+pub(crate) fn resolve(
+    config: &mut Config,
+    env: &Env,
+    sources: &KeySources,
+    is_from_original: bool,
+    warnings: &mut Vec<String>,
+) {
     let home = Path::new(env.get("HOME").filter(|h| h.starts_with('/')).unwrap_or("/var/lib"));
     for (key, path) in path_keys(config) {
         let Some(absolute) = absolute_path(path, home, env.working_dir()) else { continue };
         // A systemd service runs in `/`, so a relative path probably does not mean what the user intended.
         if !path.starts_with('~') && env.working_dir() == Some(Path::new("/")) {
-            warnings.push(format!("{key} = {path:?} means {absolute}, as the node is started in /: write the whole path"));
+            warnings
+                .push(format!("{key} = {path:?} means {absolute}, as the node is started in /: write the whole path"));
         }
         *path = absolute;
     }
@@ -24,7 +31,8 @@ pub(crate) fn resolve(config: &mut Config, env: &Env, sources: &KeySources, is_f
         config.logger.dir = logs;
     }
     // Without a token the API listens only on loopback (docs/protocol/configuration.md §5).
-    // In a container nothing outside could reach it then, so it listens on all addresses, and the published ports control access.
+    // In a container nothing outside could reach it then, so it listens on all addresses, and the published ports
+    // control access.
     let in_container = env.get("WK_CONTAINER").is_some_and(|v| !v.is_empty());
     let is_public = !config.https_only && (!config.manager_token.is_empty() || in_container);
     // COMPAT: the first release had no demo, but its example file set `demo.on` and `demo.addr` to these values.
@@ -33,11 +41,17 @@ pub(crate) fn resolve(config: &mut Config, env: &Env, sources: &KeySources, is_f
     let is_old_example = is_example_demo && sources.contains_key("demo.on") && !sources.contains_key("demo.kill");
     if is_old_example {
         warnings.push(
-            "the chat demo is closed to other machines, because its settings come from an old example: demo.kill: false opens it".into(),
+            "the chat demo is closed to other machines, because its settings come from an old example: demo.kill: \
+             false opens it"
+                .into(),
         );
     }
     let is_explicit = |key: &str| sources.contains_key(key) && !(is_old_example && key.starts_with("demo."));
-    let addresses = [("httpaddr", &mut config.http_addr), ("manager.addr", &mut config.manager.addr), ("demo.addr", &mut config.demo.addr)];
+    let addresses = [
+        ("httpaddr", &mut config.http_addr),
+        ("manager.addr", &mut config.manager.addr),
+        ("demo.addr", &mut config.demo.addr),
+    ];
     for (key, addr) in addresses {
         if !is_explicit(key) {
             *addr = if is_public { ListenAddr::any(addr.port()) } else { ListenAddr::local(addr.port()) };
@@ -48,9 +62,14 @@ pub(crate) fn resolve(config: &mut Config, env: &Env, sources: &KeySources, is_f
     }
     // The demo gives tokens to anonymous visitors.
     config.demo.on &= is_explicit("demo.on") || config.mode != Mode::Release && !config.token_auth_on;
-    // Do not warn in a container whose configuration does not mention the demo, because only published ports can be reached.
+    // Do not warn in a container whose configuration does not mention the demo, because only published ports can be
+    // reached.
     let is_demo_explicit = is_explicit("demo.on") || is_explicit("demo.addr");
-    if config.demo.on && !config.demo.addr.0.ip().is_loopback() && !is_explicit("demo.kill") && (is_demo_explicit || !in_container) {
+    if config.demo.on
+        && !config.demo.addr.0.ip().is_loopback()
+        && !is_explicit("demo.kill")
+        && (is_demo_explicit || !in_container)
+    {
         warnings.push(format!(
             "whoever reaches {} can use the chat demo, which gives out tokens: set demo.on: false to close it, \
              or demo.kill: false to keep it",
@@ -71,7 +90,8 @@ fn absolute_path(raw_path: &str, home: &Path, working_dir: Option<&Path>) -> Opt
     Some(absolute.components().collect::<PathBuf>().display().to_string())
 }
 
-/// Keys whose paths are relative to the folder in which the node was started. `logger.dir` is not included, because it is relative to `rootDir`.
+/// Keys whose paths are relative to the folder in which the node was started. `logger.dir` is not included, because it
+/// is relative to `rootDir`.
 fn path_keys(config: &mut Config) -> [(&'static str, &mut String); 11] {
     [
         ("rootDir", &mut config.root_dir),
@@ -89,11 +109,12 @@ fn path_keys(config: &mut Config) -> [(&'static str, &mut String); 11] {
 }
 
 impl Config {
-    /// Returns a warning if only this machine can reach the HTTP API. It is meant for users of the original, whose API is open to all machines.
+    /// Returns a warning if only this machine can reach the HTTP API. It is meant for users of the original, whose API
+    /// is open to all machines.
     pub fn local_api_warning(&self) -> Option<String> {
         let text = format!(
-            "the HTTP API answers this machine only (httpAddr is {}), unlike the original: set managerToken and send it from your \
-             backend, or set httpAddr: 0.0.0.0:{}",
+            "the HTTP API answers this machine only (httpAddr is {}), unlike the original: set managerToken and send \
+             it from your backend, or set httpAddr: 0.0.0.0:{}",
             self.http_addr,
             self.http_addr.port()
         );
@@ -112,7 +133,11 @@ impl Config {
 
     /// Folder of the raft log.
     pub fn raft_path(&self) -> PathBuf {
-        if self.storage.raft_dir.is_empty() { self.data_path().join("raft") } else { PathBuf::from(&self.storage.raft_dir) }
+        if self.storage.raft_dir.is_empty() {
+            self.data_path().join("raft")
+        } else {
+            PathBuf::from(&self.storage.raft_dir)
+        }
     }
 
     /// Log folder: `logger.dir`, relative to `rootDir` unless it is absolute.
@@ -127,7 +152,11 @@ impl Config {
 
     /// Folder with a data folder for each plugin.
     pub fn plugin_data_path(&self) -> PathBuf {
-        if self.plugin.sandbox_dir.is_empty() { self.plugins_path().join("plugindata") } else { PathBuf::from(&self.plugin.sandbox_dir) }
+        if self.plugin.sandbox_dir.is_empty() {
+            self.plugins_path().join("plugindata")
+        } else {
+            PathBuf::from(&self.plugin.sandbox_dir)
+        }
     }
 
     /// Initial log filter, from `logger.level` or else from the mode.
@@ -150,8 +179,8 @@ impl Config {
         }
     }
 
-    /// Number of threads for the raft groups on a machine with `cores` cores. The raft groups need a quarter of the CPU time of the node. With fewer
-    /// than four cores, more threads would not help.
+    /// Number of threads for the raft groups on a machine with `cores` cores. The raft groups need a quarter of the CPU
+    /// time of the node. With fewer than four cores, more threads would not help.
     pub fn raft_group_threads(&self, cores: usize) -> usize {
         match (self.cluster.threads, cores) {
             (0, ..=3) => 1,
@@ -160,7 +189,8 @@ impl Config {
         }
     }
 
-    /// Returns the addresses advertised to clients, in this order: TCP, WebSocket, WebSocket with TLS, TCP with TLS. Empty: the listener is off.
+    /// Returns the addresses advertised to clients, in this order: TCP, WebSocket, WebSocket with TLS, TCP with TLS.
+    /// Empty: the listener is off.
     #[must_use]
     pub fn advertised_addrs(&self, machine_ip: IpAddr) -> [String; 4] {
         let host_ip = |addr: Option<ListenAddr>| addr.map_or(machine_ip, |addr| addr.connect_ip(machine_ip));
@@ -179,7 +209,9 @@ impl Config {
 
     /// WebSocket address for clients, returned by `/route`.
     pub fn external_ws_addr(&self, machine_ip: IpAddr) -> String {
-        non_empty_or(&self.external.ws_addr, || format!("ws://{}:{}", self.external_ip(machine_ip), self.ws_addr.port()))
+        non_empty_or(&self.external.ws_addr, || {
+            format!("ws://{}:{}", self.external_ip(machine_ip), self.ws_addr.port())
+        })
     }
 
     /// WebSocket address with TLS for clients, returned by `/route`. Empty when `wssAddr` is off.
@@ -201,7 +233,12 @@ impl Config {
     /// Returns the TLS listeners with their keys.
     pub fn tls_listeners(&self) -> Vec<(&'static str, ListenAddr)> {
         let clients = self.clients_addr().filter(|_| self.clients.tls);
-        let all = [("wssAddr", self.wss_addr), ("tlsAddr", self.tls_addr), ("httpsAddr", self.https_addr), ("clients.addr", clients)];
+        let all = [
+            ("wssAddr", self.wss_addr),
+            ("tlsAddr", self.tls_addr),
+            ("httpsAddr", self.https_addr),
+            ("clients.addr", clients),
+        ];
         all.into_iter().filter_map(|(key, addr)| Some((key, addr?))).collect()
     }
 
@@ -214,12 +251,16 @@ impl Config {
 
     /// Base URL of the HTTP API, for `/varz` and the demo.
     pub fn external_api_url(&self, machine_ip: IpAddr) -> String {
-        non_empty_or(&self.external.api_url, || format!("http://{}:{}", self.external_ip(machine_ip), self.http_addr.port()))
+        non_empty_or(&self.external.api_url, || {
+            format!("http://{}:{}", self.external_ip(machine_ip), self.http_addr.port())
+        })
     }
 
     /// Address of the manager, for `/varz`.
     pub fn external_manager_addr(&self, machine_ip: IpAddr) -> String {
-        non_empty_or(&self.external.manager_addr, || format!("{}:{}", self.external_ip(machine_ip), self.manager.addr.port()))
+        non_empty_or(&self.external.manager_addr, || {
+            format!("{}:{}", self.external_ip(machine_ip), self.manager.addr.port())
+        })
     }
 
     fn external_ip(&self, machine_ip: IpAddr) -> String {
@@ -242,7 +283,8 @@ mod tests {
 
     #[test]
     fn relative_paths_resolve_against_working_dir() {
-        let text = "rootDir: ./wukongimdata\nlogger: {dir: l}\nstorage: {raftDir: ../raft}\nsupervisor: {runtimeDir: run}\n";
+        let text =
+            "rootDir: ./wukongimdata\nlogger: {dir: l}\nstorage: {raftDir: ../raft}\nsupervisor: {runtimeDir: run}\n";
         let loaded = load_in("/srv/im", text);
         let config = &loaded.config;
         assert_eq!(config.root_dir, "/srv/im/wukongimdata");
@@ -256,7 +298,10 @@ mod tests {
     #[test]
     fn raft_threads_default_from_core_count() {
         let config = |threads: &str| load_in("/srv/im", &format!("cluster: {{threads: {threads}}}\n")).config;
-        assert_eq!([1, 2, 3, 4, 16, 64, 1000].map(|cores| config("0").raft_group_threads(cores)), [1, 1, 1, 2, 4, 16, 64]);
+        assert_eq!(
+            [1, 2, 3, 4, 16, 64, 1000].map(|cores| config("0").raft_group_threads(cores)),
+            [1, 1, 1, 2, 4, 16, 64]
+        );
         assert_eq!([1, 64].map(|cores| config("3").raft_group_threads(cores)), [3, 3]);
     }
 
@@ -277,7 +322,12 @@ mod tests {
         assert_eq!((demo(""), demo(old)), ((true, true), (true, true)));
         assert_eq!(demo(&format!("{old}  kill: false\n")), (true, false));
         for strict in ["mode: release\n", "tokenAuthOn: true\n"] {
-            assert!(!demo(strict).0 && !demo(&format!("{strict}{old}")).0 && demo(&format!("{strict}demo: {{on: true}}\n")).0, "{strict}");
+            assert!(
+                !demo(strict).0
+                    && !demo(&format!("{strict}{old}")).0
+                    && demo(&format!("{strict}demo: {{on: true}}\n")).0,
+                "{strict}"
+            );
         }
     }
 
@@ -285,22 +335,33 @@ mod tests {
     fn public_demo_warning_says_how_to_close_it() {
         let demo_warnings = |demo: &str| {
             let loaded = load_in("/srv/im", &format!("mode: release\ndemo: {{{demo}}}\n"));
-            (loaded.config.demo.on, loaded.warnings.into_iter().filter(|warning| warning.contains("chat demo")).collect::<Vec<_>>())
+            (
+                loaded.config.demo.on,
+                loaded.warnings.into_iter().filter(|warning| warning.contains("chat demo")).collect::<Vec<_>>(),
+            )
         };
         let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5173");
         assert!(
-            on && matches!(warnings.as_slice(), [warning] if warning.contains("0.0.0.0:5173") && warning.contains("demo.on: false")),
+            on && matches!(warnings.as_slice(),
+                [warning] if warning.contains("0.0.0.0:5173") && warning.contains("demo.on: false")),
             "{warnings:?}"
         );
         let (on, warnings) = demo_warnings("on: true, addr: 0.0.0.0:5172");
-        assert!(!on && matches!(warnings.as_slice(), [warning] if warning.contains("demo.kill: false opens it")), "{warnings:?}");
-        for explicit in ["on: true, addr: 0.0.0.0:5173, kill: false", "on: true, addr: 127.0.0.1:5173", "addr: 0.0.0.0:5173"] {
+        assert!(
+            !on && matches!(warnings.as_slice(), [warning] if warning.contains("demo.kill: false opens it")),
+            "{warnings:?}"
+        );
+        for explicit in
+            ["on: true, addr: 0.0.0.0:5173, kill: false", "on: true, addr: 127.0.0.1:5173", "addr: 0.0.0.0:5173"]
+        {
             assert_eq!(demo_warnings(explicit).1, [""; 0], "{explicit}");
         }
         let warns = |text: &str| load_in("/srv/im", text).warnings.iter().any(|warning| warning.contains("chat demo"));
         assert!(warns("managerToken: t\n"), "its default address is then open");
         assert!(warns("managerToken: t\nmode: release\ndemo: {on: true}\n"));
-        assert!(!warns("managerToken: t\nmode: release\n") && !warns("") && !warns("mode: release\ndemo: {on: true}\n"));
+        assert!(
+            !warns("managerToken: t\nmode: release\n") && !warns("") && !warns("mode: release\ndemo: {on: true}\n")
+        );
     }
 
     /// The example file for the second node of the original.
@@ -308,10 +369,16 @@ mod tests {
     fn original_second_node_example_warns_about_demo() {
         let loaded = load_in(
             "/srv/im",
-            "mode: \"release\"\naddr: \"tcp://0.0.0.0:5120\"\nhttpAddr: \"0.0.0.0:5002\"\nrootDir: \"./wukongimdata/2\"\nstress: true\n\
-             demo:\n  on: true\n  addr: \"0.0.0.0:5173\"  \ncluster:\n  nodeId: 2\n  apiUrl: \"http://127.0.0.1:5002\"\nauth:\n  kind: 'jwt'\n",
+            "mode: \"release\"\naddr: \"tcp://0.0.0.0:5120\"\nhttpAddr: \"0.0.0.0:5002\"\n\
+             rootDir: \"./wukongimdata/2\"\nstress: true\n\
+             demo:\n  on: true\n  addr: \"0.0.0.0:5173\"  \ncluster:\n  nodeId: 2\n  \
+             apiUrl: \"http://127.0.0.1:5002\"\nauth:\n  kind: 'jwt'\n",
         );
-        assert!(loaded.warnings.iter().any(|warning| warning.contains("whoever reaches 0.0.0.0:5173")), "{:?}", loaded.warnings);
+        assert!(
+            loaded.warnings.iter().any(|warning| warning.contains("whoever reaches 0.0.0.0:5173")),
+            "{:?}",
+            loaded.warnings
+        );
     }
 
     /// With systemd the working folder is `/`.

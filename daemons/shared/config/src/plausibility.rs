@@ -1,4 +1,5 @@
-//! Detects values that are probably mistakes: a number without a unit, an optional value outside its range, or an invalid address.
+//! Detects values that are probably mistakes: a number without a unit, an optional value outside its range, or an
+//! invalid address.
 
 use std::time::Duration;
 
@@ -18,16 +19,22 @@ const ORIGINAL_DURATION_KEYS: [&str; 9] = [
     "cluster.reqtimeout",
 ];
 
-/// A number without a unit means nanoseconds, as in the first releases. If the result is shorter than this, the user probably forgot the unit.
+/// A number without a unit means nanoseconds, as in the first releases. If the result is shorter than this, the user
+/// probably forgot the unit.
 const UNITLESS_TIME_MIN: Duration = Duration::from_millis(100);
 /// Like [`UNITLESS_TIME_MIN`], but for retention limits. It is higher, because a mistake there would delete messages.
 const RETENTION_TIME_MIN: Duration = Duration::from_secs(3600);
 /// In retention limits, a smaller size without a unit is treated as a mistake: 50 probably means 50 GB. Unit: bytes.
 const RETENTION_BYTES_MIN: u64 = 100_000;
 
-/// If the value is probably a mistake, returns advice on what to write instead. `None`: the value may be intended, or is invalid in another way.
-/// `target` provides the type of the key.
-pub(crate) fn mistake_advice(key: &str, raw: &RawValue, target: &dyn Value, range: Option<&dyn Constraint>) -> Option<String> {
+/// If the value is probably a mistake, returns advice on what to write instead. `None`: the value may be intended, or
+/// is invalid in another way. `target` provides the type of the key.
+pub(crate) fn mistake_advice(
+    key: &str,
+    raw: &RawValue,
+    target: &dyn Value,
+    range: Option<&dyn Constraint>,
+) -> Option<String> {
     let RawValue::Text(text) = raw else { return None };
     let (key, text) = (key.to_ascii_lowercase(), text.trim());
     if text.bytes().all(|byte| matches!(byte, b'0' | b'.')) {
@@ -45,11 +52,15 @@ pub(crate) fn mistake_advice(key: &str, raw: &RawValue, target: &dyn Value, rang
         _ => ("", &[]),
     };
     if !units.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
-        let (time_min, bytes_min) =
-            if key.starts_with("retention") { (RETENTION_TIME_MIN, RETENTION_BYTES_MIN) } else { (UNITLESS_TIME_MIN, 0) };
+        let (time_min, bytes_min) = if key.starts_with("retention") {
+            (RETENTION_TIME_MIN, RETENTION_BYTES_MIN)
+        } else {
+            (UNITLESS_TIME_MIN, 0)
+        };
         let number = text.parse::<u64>();
         let is_plausible = if is_time {
-            ORIGINAL_DURATION_KEYS.contains(&key.as_str()) || number.is_ok_and(|ns| Duration::from_nanos(ns) >= time_min)
+            ORIGINAL_DURATION_KEYS.contains(&key.as_str())
+                || number.is_ok_and(|ns| Duration::from_nanos(ns) >= time_min)
         } else {
             number.map_or(true, |bytes| bytes >= bytes_min)
         };
@@ -61,8 +72,14 @@ pub(crate) fn mistake_advice(key: &str, raw: &RawValue, target: &dyn Value, rang
 }
 
 /// Returns advice that lists the number with each unit that would make it valid.
-fn unit_advice(kind: &str, number: &str, units: &[&str], validate: impl Fn(&str) -> Result<Option<String>, String>) -> String {
-    let valid_forms: Vec<String> = units.iter().map(|unit| format!("{number}{unit}")).filter(|text| validate(text) == Ok(None)).collect();
+fn unit_advice(
+    kind: &str,
+    number: &str,
+    units: &[&str],
+    validate: impl Fn(&str) -> Result<Option<String>, String>,
+) -> String {
+    let valid_forms: Vec<String> =
+        units.iter().map(|unit| format!("{number}{unit}")).filter(|text| validate(text) == Ok(None)).collect();
     match (valid_forms.split_last(), validate(number)) {
         (Some((only, [])), _) => format!("{kind} with its unit: write {only}"),
         (Some((last, others)), _) => format!("{kind} with its unit: write {} or {last}", others.join(", ")),
@@ -76,7 +93,9 @@ fn check_advertised_addr(key: &str, text: &str) -> Option<&'static str> {
     let is_ip = || text.trim_start_matches('[').trim_end_matches(']').parse::<std::net::IpAddr>().is_ok();
     let is_name = || text.chars().all(|c| c.is_alphanumeric() || matches!(c, '-' | '_' | '.'));
     match key.split_once('.') {
-        Some(("external", "ip")) => (!is_ip() && !is_name()).then_some("an IP address or the name of a host, without a port"),
+        Some(("external", "ip")) => {
+            (!is_ip() && !is_name()).then_some("an IP address or the name of a host, without a port")
+        }
         Some(("external" | "intranet", _)) => text.contains(char::is_whitespace).then_some("an address without blanks"),
         _ => None,
     }

@@ -29,7 +29,11 @@ impl fmt::Display for Problem {
         if self.key.is_empty() {
             return write!(f, "{}: {} ({})", self.component, self.allowed, self.source);
         }
-        write!(f, "{}: {} = {:?} is refused: expected {} ({})", self.component, self.key, self.value, self.allowed, self.source)
+        write!(
+            f,
+            "{}: {} = {:?} is refused: expected {} ({})",
+            self.component, self.key, self.value, self.allowed, self.source
+        )
     }
 }
 
@@ -57,11 +61,10 @@ pub(crate) fn component_for_key(key: &str) -> &'static str {
     let section = key.split('.').next().unwrap_or_default().to_ascii_lowercase();
     match section.as_str() {
         "cluster" | "raft" | "storage" | "membership" | "db" => "cluster",
-        "addr" | "wsaddr" | "wssaddr" | "tlsaddr" | "tls" | "wssconfig" | "gateway" | "proxyprotocol" | "limits" | "connidletime" => {
-            "gateway"
-        }
-        "clients" | "httpaddr" | "httpsaddr" | "manager" | "managertoken" | "demo" | "auth" | "jwt" | "webhook" | "hooks"
-        | "datasource" | "conversation" | "trace" | "benchapi" | "external" | "intranet" | "alerts" => "api",
+        "addr" | "wsaddr" | "wssaddr" | "tlsaddr" | "tls" | "wssconfig" | "gateway" | "proxyprotocol" | "limits"
+        | "connidletime" => "gateway",
+        "clients" | "httpaddr" | "httpsaddr" | "manager" | "managertoken" | "demo" | "auth" | "jwt" | "webhook"
+        | "hooks" | "datasource" | "conversation" | "trace" | "benchapi" | "external" | "intranet" | "alerts" => "api",
         "channelruntime" | "channel" | "tag" | "agent" => "worker.channel",
         "messageretry" => "worker.push",
         "tokenauthon" | "customerservice" => "worker.user",

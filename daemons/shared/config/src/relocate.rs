@@ -26,7 +26,8 @@ const BACKEND_LISTENER_KEYS: [&str; 4] = ["httpaddr", "httpsaddr", "manager.addr
 const DATA_LAYOUT_KEY: &str = "cluster.slotgroupcount";
 
 /// Returns the text of a configuration file for a restored node that uses `folders`.
-/// It has the settings of the old file `bytes`, except those specific to the old machine or its cluster. `None`: `bytes` cannot be parsed.
+/// It has the settings of the old file `bytes`, except those specific to the old machine or its cluster. `None`:
+/// `bytes` cannot be parsed.
 #[must_use]
 pub fn relocate(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
     let (Decoded::Text(text) | Decoded::Lossy(text)) = encoding::decode(bytes).ok()?;
@@ -53,7 +54,9 @@ pub fn relocate(bytes: &[u8], folders: &[(&str, &Path)]) -> Option<String> {
             }
             _ => Some(match &entry.raw {
                 RawValue::Text(text) => quote(text),
-                RawValue::List(items) => format!("[{}]", items.iter().map(|item| quote(item)).collect::<Vec<_>>().join(", ")),
+                RawValue::List(items) => {
+                    format!("[{}]", items.iter().map(|item| quote(item)).collect::<Vec<_>>().join(", "))
+                }
             }),
         };
         match value {
@@ -101,11 +104,16 @@ mod tests {
 
     #[test]
     fn keeps_all_but_machine_and_cluster_settings() {
-        let old = "mode: release\nrootDir: /srv/old\ntokenAuthOn: on\nmanagerToken: \"a: #b\\\"ü\"\naddr: tcp://10.1.2.3:6100\nwsAddr: ws://0.0.0.0:6200\n\
-                   httpAddr: 10.1.2.3:6001\nexternal: {ip: 10.1.2.3, wsAddr: 'wss://im.example.com'}\nlogger: {level: 3, dir: /log}\n\
-                   cluster: {nodeId: 7, slotGroupCount: 4, token: 0123456789abcdef0123, initNodes: ['7@10.1.2.3:1', '8@10.1.2.4:1']}\n\
-                   webhook:\n  focusEvents: [msg.offline, msg.notify]\n  endpoints:\n    - {name: a, url: 'http://10.9.9.9/a'}\n    - name: b\n      url: http://b\n";
-        let text = relocate(old.as_bytes(), &[("rootDir", Path::new("/new")), ("dataDir", Path::new("/new/d: d"))]).unwrap();
+        let old = "mode: release\nrootDir: /srv/old\ntokenAuthOn: on\nmanagerToken: \"a: #b\\\"ü\"\n\
+                   addr: tcp://10.1.2.3:6100\nwsAddr: ws://0.0.0.0:6200\n\
+                   httpAddr: 10.1.2.3:6001\nexternal: {ip: 10.1.2.3, wsAddr: 'wss://im.example.com'}\n\
+                   logger: {level: 3, dir: /log}\n\
+                   cluster: {nodeId: 7, slotGroupCount: 4, token: 0123456789abcdef0123, initNodes: ['7@10.1.2.3:1', \
+                   '8@10.1.2.4:1']}\n\
+                   webhook:\n  focusEvents: [msg.offline, msg.notify]\n  endpoints:\n    - {name: a, url: \
+                   'http://10.9.9.9/a'}\n    - name: b\n      url: http://b\n";
+        let text =
+            relocate(old.as_bytes(), &[("rootDir", Path::new("/new")), ("dataDir", Path::new("/new/d: d"))]).unwrap();
         let (before, after) = (load_config(old), load_config(&text));
         assert_eq!((after.root_dir.as_str(), after.data_dir.as_str()), ("/new", "/new/d: d"), "{text}");
         assert_eq!(after.cluster, crate::Cluster { slot_group_count: 4, ..crate::Cluster::default() }, "{text}");
@@ -114,7 +122,10 @@ mod tests {
             ["0.0.0.0:6100", "0.0.0.0:6200", "0.0.0.0:6001"]
         );
         assert_eq!((after.external.ip.as_str(), &after.external.ws_addr), ("", &before.external.ws_addr));
-        assert_eq!((&after.webhook, &after.manager_token, after.mode), (&before.webhook, &before.manager_token, before.mode));
+        assert_eq!(
+            (&after.webhook, &after.manager_token, after.mode),
+            (&before.webhook, &before.manager_token, before.mode)
+        );
         assert_eq!(after.protections(), before.protections());
         assert!(text.contains("cluster.nodeId") && !text.contains("0123456789abcdef"), "{text}");
         assert!(relocate(b"a: [", &[]).is_none());
@@ -124,6 +135,9 @@ mod tests {
     fn api_without_token_falls_back_to_loopback() {
         let text = relocate(b"httpAddr: 10.1.2.3:6001\nmanager: {addr: '[fe80::1]:6300'}\n", &[]).unwrap();
         let after = load_config(&text);
-        assert_eq!([after.http_addr, after.manager.addr].map(|addr| addr.to_string()), ["127.0.0.1:6001", "127.0.0.1:6300"]);
+        assert_eq!(
+            [after.http_addr, after.manager.addr].map(|addr| addr.to_string()),
+            ["127.0.0.1:6001", "127.0.0.1:6300"]
+        );
     }
 }

@@ -18,8 +18,8 @@ pub enum RuntimeError {
     TooLong(PathBuf),
 }
 
-/// Returns the possible base folders in order of preference. If `supervisor.runtimeDir` is set, it is the only one. Otherwise: `/run/wukongim`,
-/// `$XDG_RUNTIME_DIR/wukongim`, `<tmp>/wukongim-<uid>`.
+/// Returns the possible base folders in order of preference. If `supervisor.runtimeDir` is set, it is the only one.
+/// Otherwise: `/run/wukongim`, `$XDG_RUNTIME_DIR/wukongim`, `<tmp>/wukongim-<uid>`.
 #[must_use]
 pub fn runtime_bases(config: &Config, env: &Env, uid: u32) -> Vec<PathBuf> {
     if !config.supervisor.runtime_dir.is_empty() {
@@ -32,17 +32,26 @@ pub fn runtime_bases(config: &Config, env: &Env, uid: u32) -> Vec<PathBuf> {
     bases
 }
 
-/// Returns the runtime folder of the node: `<base>/<nodeId>`. `is_usable` returns true if a base folder exists or can be created, and this process can
-/// write to it. If none is usable, the last one is returned. The caller must create the folder with mode 0700 and check its owner.
+/// Returns the runtime folder of the node: `<base>/<nodeId>`. `is_usable` returns true if a base folder exists or can
+/// be created, and this process can write to it. If none is usable, the last one is returned. The caller must create
+/// the folder with mode 0700 and check its owner.
 ///
-/// A base folder that systemd removes when the user logs out ([`is_removed_at_logout`]) is used only if the node's folder already exists in it.
+/// A base folder that systemd removes when the user logs out ([`is_removed_at_logout`]) is used only if the node's
+/// folder already exists in it.
 ///
 /// # Errors
 /// [`RuntimeError::TooLong`] when the base is longer than [`RUNTIME_BASE_BYTES_MAX`].
-pub fn runtime_dir(config: &Config, env: &Env, uid: u32, is_usable: impl Fn(&Path) -> bool) -> Result<PathBuf, RuntimeError> {
+pub fn runtime_dir(
+    config: &Config,
+    env: &Env,
+    uid: u32,
+    is_usable: impl Fn(&Path) -> bool,
+) -> Result<PathBuf, RuntimeError> {
     let bases = runtime_bases(config, env, uid);
     let node = config.cluster.node_id.to_string();
-    let is_persistent = |base: &Path| !is_removed_at_logout(base, env, Path::new("/var/lib/systemd/linger")) || base.join(&node).exists();
+    let is_persistent = |base: &Path| {
+        !is_removed_at_logout(base, env, Path::new("/var/lib/systemd/linger")) || base.join(&node).exists()
+    };
     let base = bases.iter().find(|b| is_usable(b) && is_persistent(b)).or(bases.last()).cloned().unwrap_or_default();
     if base.as_os_str().len() > RUNTIME_BASE_BYTES_MAX {
         return Err(RuntimeError::TooLong(base));
@@ -50,19 +59,23 @@ pub fn runtime_dir(config: &Config, env: &Env, uid: u32, is_usable: impl Fn(&Pat
     Ok(base.join(node))
 }
 
-/// True when no other user can have created this base folder. In `/tmp`, every user can create a folder with any name and put sockets there.
+/// True when no other user can have created this base folder. In `/tmp`, every user can create a folder with any name
+/// and put sockets there.
 pub fn is_trusted_base(base: &Path, uid: u32) -> bool {
     let is_ours = |metadata: &Metadata| metadata.uid() == 0 || metadata.uid() == uid;
     let Ok(base_metadata) = base.metadata() else { return true };
     // Another owner is also trusted if only root or this user can create folders in the parent, as for `/run/wukongim`.
     let is_parent_protected = || {
-        base.parent().and_then(|parent| parent.metadata().ok()).is_some_and(|metadata| is_ours(&metadata) && metadata.mode() & 0o002 == 0)
+        base.parent()
+            .and_then(|parent| parent.metadata().ok())
+            .is_some_and(|metadata| is_ours(&metadata) && metadata.mode() & 0o002 == 0)
     };
     is_ours(&base_metadata) || is_parent_protected()
 }
 
-/// True when systemd removes the folder at the end of the user's last session. It does not if lingering is enabled for the user, which is shown by a
-/// file with the user's name in the folder `linger_dir`. Source: pam_systemd(8), loginctl(1).
+/// True when systemd removes the folder at the end of the user's last session. It does not if lingering is enabled for
+/// the user, which is shown by a file with the user's name in the folder `linger_dir`. Source: pam_systemd(8),
+/// loginctl(1).
 fn is_removed_at_logout(base: &Path, env: &Env, linger_dir: &Path) -> bool {
     let user = env.get("USER").or(env.get("LOGNAME")).filter(|user| !user.is_empty() && !user.contains('/'));
     base.starts_with("/run/user") && !user.is_some_and(|user| linger_dir.join(user).exists())
@@ -104,8 +117,9 @@ mod tests {
     fn skips_base_removed_at_logout() {
         let linger_dir = tempfile::tempdir().unwrap();
         std::fs::write(linger_dir.path().join("im"), "").unwrap();
-        let is_removed =
-            |base: &str, user: &str| is_removed_at_logout(Path::new(base), &Env::from_pairs([("USER", user)]), linger_dir.path());
+        let is_removed = |base: &str, user: &str| {
+            is_removed_at_logout(Path::new(base), &Env::from_pairs([("USER", user)]), linger_dir.path())
+        };
         assert!(is_removed("/run/user/7/wukongim", "ann") && is_removed("/run/user/7/wukongim", ""));
         assert!(!is_removed("/run/user/7/wukongim", "im") && !is_removed("/dev/shm/wukongim", "ann"));
         let env = Env::from_pairs([("XDG_RUNTIME_DIR", "/run/user/7"), ("TMPDIR", "/t")]);

@@ -1,5 +1,5 @@
-//! Schema of the configuration, with one struct for each section. A change takes effect at the next start of the daemons that read it, unless a field
-//! says otherwise.
+//! Schema of the configuration, with one struct for each section. A change takes effect at the next start of the
+//! daemons that read it, unless a field says otherwise.
 
 use std::time::Duration;
 
@@ -71,7 +71,8 @@ section! {
         root_dir: String = "~/wukongim".into(), "rootDir";
         /// Data folder; empty: `<rootDir>/data`. `--data DIR` overrides it. See [`Config::data_path`].
         data_dir: String = String::new(), "dataDir";
-        /// Address of the business API. Default: port 5001, only on this machine while `managerToken` is empty, else on all addresses.
+        /// Address of the business API. Default: port 5001, only on this machine while `managerToken` is empty, else on
+        /// all addresses.
         http_addr: ListenAddr = ListenAddr::local(5001), "httpAddr";
         /// TCP address for clients. Default `0.0.0.0:5100`.
         addr: ListenAddr = ListenAddr::any(5100), "addr";
@@ -83,14 +84,16 @@ section! {
         tls_addr: Option<ListenAddr> = None, "tlsAddr";
         /// Address of the business API with TLS, in addition to `httpAddr`. Default: off.
         https_addr: Option<ListenAddr> = None, "httpsAddr";
-        /// True: API, manager and demo listen only on loopback unless their address is set, so other machines must use `httpsAddr`. Default false.
+        /// True: API, manager and demo listen only on loopback unless their address is set, so other machines must use
+        /// `httpsAddr`. Default false.
         https_only: bool = false, "httpsOnly";
         /// Verify CONNECT tokens. Default false.
         token_auth_on: bool = false, "tokenAuthOn";
-        /// If set, it is required as the header `token` on the API, for the manager login, and as CONNECT token of the manager uid.
+        /// If set, it is required as the header `token` on the API, for the manager login, and as CONNECT token of the
+        /// manager uid.
         manager_token: Secret = Secret::default(), "managerToken";
-        /// Origins of web pages that may call the API while there is no `managerToken`, such as `https://app.example.com`; `*`: all. Default: only pages
-        /// of this machine.
+        /// Origins of web pages that may call the API while there is no `managerToken`, such as
+        /// `https://app.example.com`; `*`: all. Default: only pages of this machine.
         allowed_origins: Vec<String> = Vec::new(), "allowedOrigins";
         /// Uid of the manager account.
         manager_uid: String = "____manager".into(), "managerUID";
@@ -184,7 +187,8 @@ section! {
 }
 
 section! {
-    /// Addresses advertised to clients. Empty ones are derived: see [`Config::external_tcp_addr`] and the other `external_*` methods.
+    /// Addresses advertised to clients. Empty ones are derived: see [`Config::external_tcp_addr`] and the other
+    /// `external_*` methods.
     External {
         /// Host of the derived addresses. Empty: the first address of this machine in its own network.
         ip: String = String::new(), "ip";
@@ -226,7 +230,8 @@ section! {
 section! {
     /// Demo page.
     Demo {
-        /// Default true; false with `mode: release` or `tokenAuthOn`, because anonymous visitors can create users in the demo.
+        /// Default true; false with `mode: release` or `tokenAuthOn`, because anonymous visitors can create users in
+        /// the demo.
         on: bool = true, "on";
         /// Default: port 5172, only on this machine while `managerToken` is empty, else on all addresses.
         addr: ListenAddr = ListenAddr::local(5172), "addr";
@@ -242,7 +247,8 @@ section! {
         on: bool = true, "on";
         /// Accepted, but not used. The original does not use it either.
         kind: String = String::new(), "kind";
-        /// `user:password:*` or `user:password:[resource:rw,...]`. Default: none (the original has a guest with a known password).
+        /// `user:password:*` or `user:password:[resource:rw,...]`. Default: none (the original has a guest with a known
+        /// password).
         users: Vec<Secret> = Vec::new(), "users";
     }
 }
@@ -278,7 +284,8 @@ section! {
     Channel {
         /// Above this number of receivers, `to_uids` is compressed in webhooks; 0: never.
         subscriber_compress_of_count: u32 = 0, "subscriberCompressOfCount";
-        /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never. Default 10m.
+        /// The node ends a stream that has had no event for this long, so that phones get its text; 0: never. Default
+        /// 10m.
         stream_timeout: Duration = s(600), "streamTimeout", s(0)..=h(24);
         /// No effect. In the original: channel of commands for online users.
         online_cmd_channel_id: String = "systemcmdonline".into(), "onlineCmdChannelId";
@@ -324,7 +331,8 @@ section! {
     CustomerService {
         /// Suffix of the uids of visitors.
         visitors_suffix: String = "___vstr".into(), "visitorsSuffix";
-        /// False: every user needs a token. Not set or true: a visitor can log in without a token, until a token is set for that visitor.
+        /// False: every user needs a token. Not set or true: a visitor can log in without a token, until a token is set
+        /// for that visitor.
         visitors_on: Option<bool> = None, "visitorsOn";
     }
 }
@@ -334,7 +342,8 @@ section! {
     Datasource {
         /// URL; empty: none.
         addr: String = String::new(), "addr";
-        /// Kinds of channel data that the node requests from the backend when it has none stored for the channel. Default: none.
+        /// Kinds of channel data that the node requests from the backend when it has none stored for the channel.
+        /// Default: none.
         pull: Vec<Pull> = Vec::new(), "pull";
     }
 }

@@ -1,6 +1,7 @@
 //! Macro that declares a section once, with its struct, defaults and keys.
 
-/// Declares a section. Each field has a comment, type, default and key (camelCase, relative to the section), and optionally a range.
+/// Declares a section. Each field has a comment, type, default and key (camelCase, relative to the section), and
+/// optionally a range.
 macro_rules! section {
     (
         $(#[$meta:meta])*
@@ -65,7 +66,8 @@ pub(crate) trait KeyVisitor {
     fn enter(&mut self, section: &str);
     /// Leaves the section.
     fn leave(&mut self);
-    /// Returns the length to which the current list is resized before its items are visited. `len` is its present length.
+    /// Returns the length to which the current list is resized before its items are visited. `len` is its present
+    /// length.
     fn list_len(&mut self, len: usize) -> usize;
 }
 
@@ -113,8 +115,9 @@ impl<T: Value + PartialOrd + Default> Constraint for Bounds<T> {
             None => target.downcast_ref::<T>()?,
         };
         let (start, end) = (format_human(self.0.start()), format_human(self.0.end()));
-        (!self.0.contains(value))
-            .then(|| if end == u64::MAX.to_string() { format!("at least {start}") } else { format!("{start} to {end}") })
+        (!self.0.contains(value)).then(|| {
+            if end == u64::MAX.to_string() { format!("at least {start}") } else { format!("{start} to {end}") }
+        })
     }
 }
 

@@ -1,4 +1,5 @@
-//! Settings that must be equal on all nodes of a cluster, because each node applies its own file to the users and channels it serves. No I/O.
+//! Settings that must be equal on all nodes of a cluster, because each node applies its own file to the users and
+//! channels it serves. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -72,10 +73,12 @@ const SHARED_KEYS: [&str; 54] = [
 const REPLAY_FOR_DEFAULT: Duration = Duration::from_secs(3600);
 
 impl Config {
-    /// Returns a *fingerprint* for each setting that must be equal on all nodes: a one-byte hash of its value, or 0 for the default. See [`differing_settings`].
+    /// Returns a *fingerprint* for each setting that must be equal on all nodes: a one-byte hash of its value, or 0 for
+    /// the default. See [`differing_settings`].
     ///
-    /// A fingerprint has only one byte because values may be secrets: one in 255 wrong guesses has the same fingerprint, so a fingerprint cannot confirm a guess.
-    /// The cost is that two different values look equal in one of 255 cases. A difference from the default is always detected.
+    /// A fingerprint has only one byte because values may be secrets: one in 255 wrong guesses has the same
+    /// fingerprint, so a fingerprint cannot confirm a guess. The cost is that two different values look equal in one of
+    /// 255 cases. A difference from the default is always detected.
     pub fn fingerprints(&self) -> Vec<u8> {
         let (actual, defaults) = (self.normalized().to_map(), Self::default().normalized().to_map());
         let fingerprint = |key: &&str| {
@@ -98,7 +101,9 @@ impl Config {
             webhook.http_addr.clear();
         }
         webhook.endpoints.sort_by(|a, b| a.name.cmp(&b.name));
-        for events in webhook.endpoints.iter_mut().map(|endpoint| &mut endpoint.events).chain([&mut webhook.focus_events]) {
+        for events in
+            webhook.endpoints.iter_mut().map(|endpoint| &mut endpoint.events).chain([&mut webhook.focus_events])
+        {
             let has_event = |name: &str| events.iter().any(|event| event == name);
             if DEFAULT_EVENTS.into_iter().all(has_event) && !has_event(MSG_UPDATED) {
                 events.clear();
@@ -120,20 +125,28 @@ impl Config {
     }
 }
 
-/// Returns the settings in which two nodes differ, by their [fingerprints](Config::fingerprints). Settings that one of the releases does not know are ignored.
+/// Returns the settings in which two nodes differ, by their [fingerprints](Config::fingerprints). Settings that one of
+/// the releases does not know are ignored.
 pub fn differing_settings(left: &[u8], right: &[u8]) -> Vec<&'static str> {
-    SHARED_KEYS.into_iter().zip(left.iter().zip(right)).filter(|(_, (left, right))| left != right).map(|(key, _)| key).collect()
+    SHARED_KEYS
+        .into_iter()
+        .zip(left.iter().zip(right))
+        .filter(|(_, (left, right))| left != right)
+        .map(|(key, _)| key)
+        .collect()
 }
 
 /// Returns the values of a key, or of all keys of a section.
 fn values_under(values: &BTreeMap<String, String>, key: &str) -> String {
-    let suffix = |path: &str| path.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('.')).map(str::to_owned);
+    let suffix =
+        |path: &str| path.strip_prefix(key).filter(|rest| rest.is_empty() || rest.starts_with('.')).map(str::to_owned);
     values.iter().filter_map(|(path, value)| Some(format!("{}={}\n", suffix(path)?, sort_items(value)))).collect()
 }
 
 /// Sorts the items of a list, so that their order does not matter.
 fn sort_items(value: &str) -> String {
-    let items: BTreeSet<String> = value.split([ITEM_TERMINATOR, ' ']).filter(|item| !item.is_empty()).map(normalize_url).collect();
+    let items: BTreeSet<String> =
+        value.split([ITEM_TERMINATOR, ' ']).filter(|item| !item.is_empty()).map(normalize_url).collect();
     items.into_iter().collect::<Vec<_>>().join(" ")
 }
 
@@ -155,12 +168,16 @@ mod tests {
 
     #[test]
     fn reports_keys_that_differ() {
-        let first = "tokenAuthOn: true\nmanagerToken: secret\nwebhook:\n  httpAddr: http://backend/im\n  endpoints:\n    - {name: a, url: 'http://a'}\n";
+        let first = "tokenAuthOn: true\nmanagerToken: secret\nwebhook:\n  httpAddr: http://backend/im\n  \
+            endpoints:\n    - {name: a, url: 'http://a'}\n";
         assert_eq!(
             differing_settings(&fingerprints(first), &fingerprints("")),
             ["tokenAuthOn", "managerToken", "webhook.httpAddr", "webhook.endpoints"]
         );
-        assert_eq!(differing_settings(&fingerprints(first), &fingerprints(&first.replace("secret", "typo"))), ["managerToken"]);
+        assert_eq!(
+            differing_settings(&fingerprints(first), &fingerprints(&first.replace("secret", "typo"))),
+            ["managerToken"]
+        );
         assert!(differing_settings(&fingerprints(first), &[]).is_empty(), "an older release says nothing");
         assert_eq!(
             differing_settings(&fingerprints(first), &fingerprints("")[..2]),
@@ -171,8 +188,8 @@ mod tests {
 
     #[test]
     fn node_local_settings_are_ignored() {
-        let local_only =
-            "rootDir: /data\naddr: 0.0.0.0:6100\nexternal: {ip: 1.2.3.4}\ncluster: {nodeId: 7}\nworkers: {user: 4}\nlogger: {level: 1}\n";
+        let local_only = "rootDir: /data\naddr: 0.0.0.0:6100\nexternal: {ip: 1.2.3.4}\ncluster: {nodeId: 7}\n\
+            workers: {user: 4}\nlogger: {level: 1}\n";
         assert_eq!(fingerprints(local_only), vec![0; SHARED_KEYS.len()]);
     }
 
@@ -186,15 +203,23 @@ mod tests {
             ("webhook: {httpAddr: 'HTTP://Backend:80/'}", "webhook: {httpAddr: 'http://backend:80'}"),
             ("webhook: {httpAddr: 'http://b', grpcAddr: 'B:1'}", "webhook: {grpcAddr: 'b:1'}"),
             (
-                "webhook: {replayFor: 1h, endpoints: [{name: a, url: 'http://a'}, {name: b, url: 'http://b', keepFor: 7d}]}",
+                "webhook: {replayFor: 1h, endpoints: [{name: a, url: 'http://a'}, {name: b, url: 'http://b', keepFor: \
+                 7d}]}",
                 "webhook: {endpoints: [{name: b, url: 'http://b'}, {name: a, url: 'http://a'}]}",
             ),
             ("customerService: {visitorsOn: true}\nretention: {maxAge: 0, maxCount: 0}", ""),
             ("hooks: {beforeSend: {timeout: 2s}}\nplugin: {order: DESC}", ""),
         ] {
-            assert_eq!(differing_settings(&fingerprints(left), &fingerprints(right)), Vec::<&str>::new(), "{left}\n---\n{right}");
+            assert_eq!(
+                differing_settings(&fingerprints(left), &fingerprints(right)),
+                Vec::<&str>::new(),
+                "{left}\n---\n{right}"
+            );
         }
-        assert_ne!(fingerprints("webhook: {httpAddr: 'http://b/Im'}"), fingerprints("webhook: {httpAddr: 'http://b/im'}"));
+        assert_ne!(
+            fingerprints("webhook: {httpAddr: 'http://b/Im'}"),
+            fingerprints("webhook: {httpAddr: 'http://b/im'}")
+        );
     }
 
     #[test]

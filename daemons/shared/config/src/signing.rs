@@ -25,7 +25,9 @@ mod tests {
         assert_eq!(key_len("whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"), Some(24));
         assert_eq!(key_len("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"), Some(24));
         assert!(
-            ["", "whsec_", "whsec_c2hvcnQ=", "hunter2", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaS"].iter().all(|text| key_len(text).is_none())
+            ["", "whsec_", "whsec_c2hvcnQ=", "hunter2", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaS"]
+                .iter()
+                .all(|text| key_len(text).is_none())
         );
     }
 }

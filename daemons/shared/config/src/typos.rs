@@ -1,5 +1,6 @@
-//! Finds characters that look like YAML syntax but are not: a Chinese colon, a non-breaking space, curly quotes, a tab. YAML reads them as text, so
-//! that a key is missed or has a wrong value. Each such line is reported with a suggested correction. Nothing is corrected silently.
+//! Finds characters that look like YAML syntax but are not: a Chinese colon, a non-breaking space, curly quotes, a tab.
+//! YAML reads them as text, so that a key is missed or has a wrong value. Each such line is reported with a suggested
+//! correction. Nothing is corrected silently.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +37,8 @@ impl KeyWords {
         words
     }
 
-    /// True when the word is the name of a key. If the line has no value (`has_no_value`), the name of a section also counts.
+    /// True when the word is the name of a key. If the line has no value (`has_no_value`), the name of a section also
+    /// counts.
     fn contains(&self, word: &str, has_no_value: bool) -> bool {
         let word = word.to_ascii_lowercase();
         let last = word.rsplit('.').next().unwrap_or_default();
@@ -49,8 +51,8 @@ pub(crate) fn find(text: &str, key_words: impl FnOnce() -> KeyWords) -> (Vec<Typ
     let (mut typos, mut corrected) = (Vec::new(), String::with_capacity(text.len()));
     let key_words = std::cell::LazyCell::new(key_words);
     for (line, line_number) in text.lines().zip(1..) {
-        let typo_line =
-            KeyLine::parse(line).filter(|parsed| !parsed.errors.is_empty() && key_words.contains(parsed.key, parsed.value.is_empty()));
+        let typo_line = KeyLine::parse(line)
+            .filter(|parsed| !parsed.errors.is_empty() && key_words.contains(parsed.key, parsed.value.is_empty()));
         match typo_line {
             Some(parsed) => {
                 corrected.push_str(&parsed.corrected_line(false));
@@ -111,13 +113,18 @@ impl<'a> KeyLine<'a> {
             '=' => errors.push("= in place of :".to_owned()),
             _ => errors.push(describe_char(colon)),
         }
-        errors.extend(gap.chars().find(|c| !matches!(c, ' ' | '\t')).map(|c| format!("{} after the colon", describe_char(c))));
+        errors.extend(
+            gap.chars().find(|c| !matches!(c, ' ' | '\t')).map(|c| format!("{} after the colon", describe_char(c))),
+        );
         // The content of a comment does not matter, but there must be a space before it.
-        let starts_comment = |(index, c): &(usize, char)| *c == '#' && (*index == 0 || value.split_at(*index).0.ends_with(is_blank));
+        let starts_comment =
+            |(index, c): &(usize, char)| *c == '#' && (*index == 0 || value.split_at(*index).0.ends_with(is_blank));
         let is_quoted = value.starts_with(['"', '\'']);
-        let (value, comment) =
-            value.split_at(value.char_indices().find(starts_comment).filter(|_| !is_quoted).map_or(value.len(), |(index, _)| index));
-        let space = value.chars().next_back().filter(|c| !comment.is_empty() && is_blank(*c) && !matches!(c, ' ' | '\t'));
+        let (value, comment) = value.split_at(
+            value.char_indices().find(starts_comment).filter(|_| !is_quoted).map_or(value.len(), |(index, _)| index),
+        );
+        let space =
+            value.chars().next_back().filter(|c| !comment.is_empty() && is_blank(*c) && !matches!(c, ' ' | '\t'));
         errors.extend(space.map(|c| format!("{} before the comment", describe_char(c))));
         let value = value.trim_end_matches(is_blank);
         let key = key.trim_matches(|c| is_blank(c) || is_quote(c));
@@ -141,10 +148,12 @@ fn is_secret(key: &str) -> bool {
     crate::load::is_secret_key(key) || key.eq_ignore_ascii_case("users")
 }
 
-/// Corrects a value. Lookalike characters count as typos only if all other characters are ASCII, so text in another language keeps its punctuation.
-/// In a secret, only the surrounding quotes, unusual spaces and invisible characters are corrected.
+/// Corrects a value. Lookalike characters count as typos only if all other characters are ASCII, so text in another
+/// language keeps its punctuation. In a secret, only the surrounding quotes, unusual spaces and invisible characters
+/// are corrected.
 fn correct_value(value: &str, secret: bool, errors: &mut Vec<String>) -> String {
-    let is_ascii_like = !secret && value.chars().all(|c| c.is_ascii() || ascii_lookalike(c).is_some() || is_invisible(c));
+    let is_ascii_like =
+        !secret && value.chars().all(|c| c.is_ascii() || ascii_lookalike(c).is_some() || is_invisible(c));
     let is_quoted = value.chars().count() > 1 && value.starts_with(is_quote) && value.ends_with(is_quote);
     let mut corrected = String::new();
     for (index, c) in value.char_indices() {
@@ -239,13 +248,17 @@ mod tests {
             let (typos, corrected) = find(&format!("# 数据：x\n{input}\n"), words);
             assert_eq!(corrected, format!("# 数据：x\n{expected}\n"), "{input}");
             let [typo] = typos.as_slice() else { panic!("{input}: {typos:?}") };
-            assert!(typo.line == 2 && typo.text.contains(word) && typo.text.ends_with(&format!("; write `{expected}`")), "{typo:?}");
+            assert!(
+                typo.line == 2 && typo.text.contains(word) && typo.text.ends_with(&format!("; write `{expected}`")),
+                "{typo:?}"
+            );
         }
     }
 
     #[test]
     fn valid_lines_are_unchanged() {
-        let valid = "rootDir: /数据：新（1）\nrootDir: \"/a：b\"\naddr: tcp://0.0.0.0:1  # 地址：x\naddr:\ttcp://x:1\t\n- ip:1\nhttp://x\n\n[a:1]\nip: # 默认：1\n";
+        let valid = "rootDir: /数据：新（1）\nrootDir: \"/a：b\"\naddr: tcp://0.0.0.0:1  # 地址：x\n\
+            addr:\ttcp://x:1\t\n- ip:1\nhttp://x\n\n[a:1]\nip: # 默认：1\n";
         let (typos, corrected) = find(valid, words);
         assert_eq!((typos, corrected), (Vec::new(), valid.to_owned()));
         find("addr: tcp://0.0.0.0:1\n  ip: 1  # ok\n", || unreachable!("nothing looks like a typo"));

@@ -46,8 +46,15 @@ const UNUSED_KEYS: &[&str] = &[
 ];
 
 /// Keys that are in the schema but have no effect. Other such keys are marked in the shipped `wukongim.yaml`.
-pub(crate) const UNUSED_SCHEMA_KEYS: [&str; 7] =
-    ["auth.on", "auth.kind", "pprofOn", "logger.lineNum", "channel.onlineCmdChannelId", "cluster.apiUrl", "benchApi.token"];
+pub(crate) const UNUSED_SCHEMA_KEYS: [&str; 7] = [
+    "auth.on",
+    "auth.kind",
+    "pprofOn",
+    "logger.lineNum",
+    "channel.onlineCmdChannelId",
+    "cluster.apiUrl",
+    "benchApi.token",
+];
 
 /// True for a known key without an effect. The key must be in lower case.
 pub(crate) fn is_unused(key: &str) -> bool {
@@ -56,10 +63,12 @@ pub(crate) fn is_unused(key: &str) -> bool {
 
 /// True for a key that only files of the original have. The key must be in lower case.
 pub(crate) fn is_original_only(key: &str) -> bool {
-    is_unused(key) || UNUSED_SCHEMA_KEYS.iter().any(|unused| unused.eq_ignore_ascii_case(key)) && !is_in_new_section(key)
+    is_unused(key)
+        || UNUSED_SCHEMA_KEYS.iter().any(|unused| unused.eq_ignore_ascii_case(key)) && !is_in_new_section(key)
 }
 
-/// True when the key is in a section that the original does not have. An unknown key there is an error, because it cannot come from the original.
+/// True when the key is in a section that the original does not have. An unknown key there is an error, because it
+/// cannot come from the original.
 pub(crate) fn is_in_new_section(key: &str) -> bool {
     const NEW_SECTIONS: &[&str] = &[
         "raft",

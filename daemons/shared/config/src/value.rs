@@ -106,7 +106,8 @@ impl_value! {
     crate::Reactor: "auto, io_uring or epoll", |t| crate::Reactor::parse(&t.replace('-', "_")), |r| r.name().into();
     crate::PluginOrder: "desc or legacy", crate::PluginOrder::parse, |o| o.name().into();
     crate::Language: "en or zh", |t| crate::Language::parse(t.get(..2).unwrap_or(t)), |l| l.name().into();
-    crate::AlertKind: "webhook, slack (Mattermost takes it too), feishu, dingtalk, wecom or mail", crate::AlertKind::parse, |k| k.name().into();
+    crate::AlertKind: "webhook, slack (Mattermost takes it too), feishu, dingtalk, wecom or mail",
+        crate::AlertKind::parse, |k| k.name().into();
     crate::OnTimeout: "allow or refuse", crate::OnTimeout::parse, |o| o.name().into();
     crate::ProxyMode: "auto, off or required", crate::ProxyMode::parse, |m| m.name().into();
     crate::Mode: "debug, release, bench or test", crate::Mode::parse, |m| m.name().into();
@@ -138,7 +139,8 @@ impl<T: Value + Default + Clone> Value for Option<T> {
     }
 }
 
-/// Terminates each list item when the configuration is passed to another process. It is only used if an item contains a space.
+/// Terminates each list item when the configuration is passed to another process. It is only used if an item contains a
+/// space.
 pub(crate) const ITEM_TERMINATOR: char = '\u{1f}';
 
 /// Item of a list value.
@@ -152,14 +154,17 @@ pub(crate) trait ListItem: fmt::Debug + Clone + 'static {
 impl<T: ListItem> Value for Vec<T> {
     fn set(&mut self, raw: &RawValue) -> Result<bool, String> {
         let words: Vec<&str> = match raw {
-            RawValue::Text(text) if text.contains(ITEM_TERMINATOR) => text.split(ITEM_TERMINATOR).filter(|item| !item.is_empty()).collect(),
+            RawValue::Text(text) if text.contains(ITEM_TERMINATOR) => {
+                text.split(ITEM_TERMINATOR).filter(|item| !item.is_empty()).collect()
+            }
             RawValue::Text(text) => text.split_whitespace().collect(),
             RawValue::List(items) => items.iter().map(|i| i.trim()).filter(|i| !i.is_empty()).collect(),
         };
         if words.is_empty() {
             return Ok(false);
         }
-        *self = words.into_iter().map(|w| T::parse(w).ok_or_else(|| T::ALLOWED.to_owned())).collect::<Result<_, _>>()?;
+        *self =
+            words.into_iter().map(|w| T::parse(w).ok_or_else(|| T::ALLOWED.to_owned())).collect::<Result<_, _>>()?;
         Ok(true)
     }
     fn show(&self) -> String {
@@ -206,10 +211,19 @@ fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
-/// Parses the syntax of Go (`1h30m`, `1.5s`, `500ms`), and `Nd` for days. A whole number without a unit is in nanoseconds, as in the original.
+/// Parses the syntax of Go (`1h30m`, `1.5s`, `500ms`), and `Nd` for days. A whole number without a unit is in
+/// nanoseconds, as in the original.
 fn parse_duration(text: &str) -> Option<Duration> {
-    const UNITS: [(&str, f64); 8] =
-        [("ns", 1e-9), ("us", 1e-6), ("µs", 1e-6), ("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3600.0), ("d", 86400.0)];
+    const UNITS: [(&str, f64); 8] = [
+        ("ns", 1e-9),
+        ("us", 1e-6),
+        ("µs", 1e-6),
+        ("ms", 1e-3),
+        ("s", 1.0),
+        ("m", 60.0),
+        ("h", 3600.0),
+        ("d", 86400.0),
+    ];
     if let Ok(nanos) = text.parse::<u64>() {
         return Some(Duration::from_nanos(nanos));
     }
@@ -227,7 +241,9 @@ fn parse_duration(text: &str) -> Option<Duration> {
 
 fn format_duration(d: &Duration) -> String {
     let nanos = d.as_nanos();
-    for (unit, size) in [("h", 3_600_000_000_000), ("m", 60_000_000_000), ("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1_000)] {
+    for (unit, size) in
+        [("h", 3_600_000_000_000), ("m", 60_000_000_000), ("s", 1_000_000_000), ("ms", 1_000_000), ("us", 1_000)]
+    {
         if nanos != 0 && nanos.is_multiple_of(size) {
             return format!("{}{unit}", nanos / size);
         }
@@ -238,7 +254,9 @@ fn format_duration(d: &Duration) -> String {
 /// Formats a value as people write it: `512KB`, `100d`.
 pub(crate) fn format_human(value: &dyn Value) -> String {
     let (text, any) = (value.show(), value.as_any());
-    if let Some(size) = any.downcast_ref::<ByteSize>().or_else(|| any.downcast_ref::<Exact<ByteSize>>().map(|exact| &exact.0)) {
+    if let Some(size) =
+        any.downcast_ref::<ByteSize>().or_else(|| any.downcast_ref::<Exact<ByteSize>>().map(|exact| &exact.0))
+    {
         let unit = [("TB", 40), ("GB", 30), ("MB", 20), ("KB", 10)]
             .into_iter()
             .find(|(_, shift)| size.0 != 0 && size.0.is_multiple_of(1 << shift));
@@ -289,7 +307,8 @@ impl ByteSize {
     }
 }
 
-/// Address of a listener. Text: `[scheme://]host:port`. The host is an IP address, `localhost` or empty (all addresses).
+/// Address of a listener. Text: `[scheme://]host:port`. The host is an IP address, `localhost` or empty (all
+/// addresses).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListenAddr(pub SocketAddr);
 

@@ -1,6 +1,7 @@
 //! Chooses the size of the next batch and the delay before it. No I/O.
 //!
-//! A failed batch is halved repeatedly until it has only one message. [`crate::suspect`] then decides whether that message is faulty.
+//! A failed batch is halved repeatedly until it has only one message. [`crate::suspect`] then decides whether that
+//! message is faulty.
 
 use std::time::Duration;
 
@@ -98,7 +99,8 @@ mod tests {
         Failure { kind, reason: String::new(), retry_after: None }
     }
 
-    /// Searches for the bad message among `count`. Returns the number of requests needed, and the position that was found.
+    /// Searches for the bad message among `count`. Returns the number of requests needed, and the position that was
+    /// found.
     fn bisect(count: usize, bad: usize, kind: FailureKind) -> (usize, usize) {
         let mut sizer = BatchSizer::new(count);
         let mut first = 0;
@@ -129,11 +131,16 @@ mod tests {
     #[test]
     fn backoff_grows_and_honors_retry_after() {
         let mut sizer = BatchSizer::new(10);
-        let mut delay_s =
-            |failure: &Failure| if let NextStep::RetryAfter(delay_s) = sizer.record_failure(10, failure) { delay_s.as_secs() } else { 0 };
+        let mut delay_s = |failure: &Failure| {
+            if let NextStep::RetryAfter(delay_s) = sizer.record_failure(10, failure) { delay_s.as_secs() } else { 0 }
+        };
         let unavailable = failure(FailureKind::Unavailable);
         assert_eq!([0; 7].map(|_| delay_s(&unavailable)), [1, 2, 4, 8, 16, 30, 30]);
-        let with_retry_after = |secs| Failure { retry_after: Some(Duration::from_secs(secs)), ..failure(FailureKind::Unavailable) };
-        assert_eq!((delay_s(&with_retry_after(120)), delay_s(&with_retry_after(u64::MAX))), (120, RETRY_AFTER_MAX.as_secs()));
+        let with_retry_after =
+            |secs| Failure { retry_after: Some(Duration::from_secs(secs)), ..failure(FailureKind::Unavailable) };
+        assert_eq!(
+            (delay_s(&with_retry_after(120)), delay_s(&with_retry_after(u64::MAX))),
+            (120, RETRY_AFTER_MAX.as_secs())
+        );
     }
 }

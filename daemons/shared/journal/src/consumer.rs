@@ -12,7 +12,8 @@ use crate::queue::Batch;
 /// Receives the messages of the journal.
 #[tonic::async_trait]
 pub trait Consumer: Send + Sync + 'static {
-    /// True when this consumer wants the messages of this entry, whose `records` may be missing. The default is all new messages, and no changes.
+    /// True when this consumer wants the messages of this entry, whose `records` may be missing. The default is all new
+    /// messages, and no changes.
     fn wants(&self, entry: &pb::JournalEntry) -> bool {
         entry.change() == pb::MessageChange::Unspecified
     }
@@ -28,7 +29,8 @@ pub trait Consumer: Send + Sync + 'static {
     /// Processes a batch. After `Ok` its messages count as accepted and are not sent again, except after a crash.
     ///
     /// # Errors
-    /// [`Failure`]: the batch, or a part of it, is sent again. If a batch of one message fails, [`crate::suspect`] decides what happens to it.
+    /// [`Failure`]: the batch, or a part of it, is sent again. If a batch of one message fails, [`crate::suspect`]
+    /// decides what happens to it.
     ///
     /// # Cancel safety
     /// The call may be dropped at shutdown. Then the next run of the process sends the messages again.
@@ -68,9 +70,16 @@ pub struct Message {
 
 impl Message {
     /// Creates the message for one record of an entry. `channel` is that of the entry.
-    pub fn new(entry: &pb::JournalEntry, channel: &Arc<pb::ChannelRef>, stored_message: &StoredMessage<'_>, lane: u8, body: Bytes) -> Self {
+    pub fn new(
+        entry: &pb::JournalEntry,
+        channel: &Arc<pb::ChannelRef>,
+        stored_message: &StoredMessage<'_>,
+        lane: u8,
+        body: Bytes,
+    ) -> Self {
         let (channel, change) = (Arc::clone(channel), entry.change());
-        let timestamp_s = if change == pb::MessageChange::Unspecified { stored_message.timestamp_s } else { entry.timestamp };
+        let timestamp_s =
+            if change == pb::MessageChange::Unspecified { stored_message.timestamp_s } else { entry.timestamp };
         Self {
             channel,
             seq: stored_message.message_seq,
@@ -84,7 +93,8 @@ impl Message {
     }
 }
 
-/// Kind of failure. Except after [`FailureKind::Unavailable`], a batch of several messages is retried in smaller batches.
+/// Kind of failure. Except after [`FailureKind::Unavailable`], a batch of several messages is retried in smaller
+/// batches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FailureKind {
     /// The consumer accepts nothing at the moment.
@@ -93,7 +103,8 @@ pub enum FailureKind {
     Refused,
     /// The consumer refused the messages because the batch is too large.
     TooLarge,
-    /// The consumer may accept a smaller batch, for example after a timeout. For a single message this does not count as a refusal.
+    /// The consumer may accept a smaller batch, for example after a timeout. For a single message this does not count
+    /// as a refusal.
     Overloaded,
     /// The result is unknown: neither accepted nor refused. The messages may have crashed the consumer.
     UnknownOutcome,

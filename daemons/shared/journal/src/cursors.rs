@@ -42,7 +42,8 @@ impl UnsavedCursors {
         self.unsaved.lock().retain(|(name, _), _| &**name != consumer);
     }
 
-    /// Waits until a save in progress has ended, because it could restore removed cursors. No new save begins until the guard is dropped.
+    /// Waits until a save in progress has ended, because it could restore removed cursors. No new save begins until the
+    /// guard is dropped.
     pub(crate) async fn pause_saving(&self) -> MutexGuard<'_, ()> {
         self.save_lock.lock().await
     }

@@ -1,4 +1,5 @@
-//! Retries or deletes dead letters (events that could not be delivered) at the request of an operator. A [`Resender`] does the sending.
+//! Retries or deletes dead letters (events that could not be delivered) at the request of an operator. A [`Resender`]
+//! does the sending.
 
 use tokio::time::Instant;
 use wk_proto::api::v1 as api;
@@ -72,7 +73,8 @@ pub trait Resender: Send + Sync {
     async fn send(&self, dead_letter: &pb::DeadLetter) -> Result<ResendOutcome, CallError>;
 }
 
-/// Sends dead letters after `request.after`, oldest first. Ends after one page, after [`DEAD_LETTER_RETRY_TIMEOUT`], or when the consumer is unavailable.
+/// Sends dead letters after `request.after`, oldest first. Ends after one page, after [`DEAD_LETTER_RETRY_TIMEOUT`], or
+/// when the consumer is unavailable.
 ///
 /// # Errors
 /// Dead letters could not be read or changed. Some may be sent again later.
@@ -82,7 +84,9 @@ pub async fn retry(
     request: api::RetryDeadRequest,
 ) -> Result<api::RetryDeadReply, CallError> {
     let deadline = Instant::now() + DEAD_LETTER_RETRY_TIMEOUT;
-    let page = store.read(pb::DeadRequest { endpoint: request.name, after: request.after, limit: DEAD_LETTER_PAGE_SIZE }).await?;
+    let page = store
+        .read(pb::DeadRequest { endpoint: request.name, after: request.after, limit: DEAD_LETTER_PAGE_SIZE })
+        .await?;
     let (mut reply, mut has_more) = (api::RetryDeadReply::default(), page.more);
     let mut to_remove = Vec::new();
     let mut refused = Vec::new();
@@ -121,7 +125,11 @@ pub async fn retry(
                 reply.refused += 1;
                 reply.error.clone_from(&reason);
                 if !matches!(dead_letter.what, Some(What::Passed(_))) {
-                    refused.push(pb::DeadLetter { reason, attempts: dead_letter.attempts.saturating_add(1), ..dead_letter });
+                    refused.push(pb::DeadLetter {
+                        reason,
+                        attempts: dead_letter.attempts.saturating_add(1),
+                        ..dead_letter
+                    });
                 }
             }
         }
@@ -133,7 +141,8 @@ pub async fn retry(
     error.map_or(Ok(reply), Err)
 }
 
-/// Removes the dead letters of an endpoint up to the key `request.upto`, or all of them if there is no key. Returns the number removed.
+/// Removes the dead letters of an endpoint up to the key `request.upto`, or all of them if there is no key. Returns the
+/// number removed.
 ///
 /// # Errors
 /// Some dead letters may remain.
@@ -143,8 +152,9 @@ pub async fn delete(store: &dyn DeadLetterStore, request: &api::ForgetDeadReques
     let mut deleted = 0;
     loop {
         let page = store.read(page_request(DEAD_LETTER_PAGE_SIZE)).await?;
-        let is_in_range =
-            |key: &pb::DeadKey| request.upto.as_ref().is_none_or(|upto| (key.time_ms, key.number) <= (upto.time_ms, upto.number));
+        let is_in_range = |key: &pb::DeadKey| {
+            request.upto.as_ref().is_none_or(|upto| (key.time_ms, key.number) <= (upto.time_ms, upto.number))
+        };
         let keys = page.letters.into_iter().filter_map(|dead_letter| dead_letter.key).filter(is_in_range);
         let keys: Vec<_> = keys.take(usize::try_from(remaining).unwrap_or(usize::MAX)).collect();
         let count = u64::try_from(keys.len()).unwrap_or(0);

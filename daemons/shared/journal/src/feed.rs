@@ -14,8 +14,8 @@ use wk_telemetry::LogRateLimiter;
 use crate::batch_sizer::{BatchSizer, NextStep};
 use crate::consumer::{Failure, FailureKind, Message};
 use crate::limits::{
-    BACKLOG_AGE_MIN, BLOCKED_BYTES_MAX, COUNT_TIMEOUT, LONG_POLL_TIMEOUT, LOW_DISK_SKIP_INTERVAL, READ_ENTRIES_MAX, READ_RETRY_DELAY,
-    REPLAY_POLL_TIMEOUT, SKIP_GRACE_DIVISOR,
+    BACKLOG_AGE_MIN, BLOCKED_BYTES_MAX, COUNT_TIMEOUT, LONG_POLL_TIMEOUT, LOW_DISK_SKIP_INTERVAL, READ_ENTRIES_MAX,
+    READ_RETRY_DELAY, REPLAY_POLL_TIMEOUT, SKIP_GRACE_DIVISOR,
 };
 use crate::new_dead_letter::{self, EntryRange};
 use crate::queue::{Batch, Queue};
@@ -56,7 +56,8 @@ pub(crate) struct Feed {
     blocked: Vec<BlockedChannel>,
     /// Retries of blocked channels that are in flight.
     retries: JoinSet<Option<RetryResult>>,
-    /// Number of rounds in which other messages were sent to test whether the consumer works, since it last accepted a message.
+    /// Number of rounds in which other messages were sent to test whether the consumer works, since it last accepted a
+    /// message.
     probe_rounds: usize,
     skipped: Option<SkippedRange>,
     /// Time at which messages were last skipped because a disk was short of space.
@@ -68,8 +69,15 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
-    /// Creates a feed that begins after the index `read_index`. It runs until `stop`, or until it reaches the index `end_index`.
-    pub(crate) fn new(shared: Arc<SharedState>, group: u32, read_index: u64, end_index: Option<u64>, stop: CancellationToken) -> Self {
+    /// Creates a feed that begins after the index `read_index`. It runs until `stop`, or until it reaches the index
+    /// `end_index`.
+    pub(crate) fn new(
+        shared: Arc<SharedState>,
+        group: u32,
+        read_index: u64,
+        end_index: Option<u64>,
+        stop: CancellationToken,
+    ) -> Self {
         let sizer = BatchSizer::new(shared.config.batch_limits.messages_max);
         Self {
             shared,
@@ -118,8 +126,9 @@ impl Feed {
         self.queue.message_count() == 0 && self.end_index.is_some_and(|end_index| self.read_index >= end_index)
     }
 
-    /// Reads the journal until a batch is full, the batch interval has passed, a blocked message is due for a retry, or the process stops.
-    /// During a backoff it reads until the backoff ends, to have other messages with which to test the consumer.
+    /// Reads the journal until a batch is full, the batch interval has passed, a blocked message is due for a retry, or
+    /// the process stops. During a backoff it reads until the backoff ends, to have other messages with which to test
+    /// the consumer.
     async fn fill(&mut self) {
         let (mut backoff_until, mut batch_at) = (None, None);
         while !self.stop.is_cancelled() && !self.is_done() {
@@ -175,14 +184,23 @@ impl Feed {
 
     fn enqueue(&mut self, reply: &pb::JournalReply, epoch: u64) {
         let count_before = self.queue.message_count();
-        for entry in reply.entries.iter().filter(|entry| self.end_index.is_none_or(|end_index| entry.index <= end_index)) {
+        for entry in
+            reply.entries.iter().filter(|entry| self.end_index.is_none_or(|end_index| entry.index <= end_index))
+        {
             let is_wanted = entry.channel.is_none() || self.shared.consumer.wants(entry);
             let messages = if is_wanted { self.shared.consumer.decode_entry(entry) } else { Some(Vec::new()) };
             if messages.is_none() {
-                tracing::error!(group = self.group, index = entry.index, "journal entry cannot be read and is passed over");
+                tracing::error!(
+                    group = self.group,
+                    index = entry.index,
+                    "journal entry cannot be read and is passed over"
+                );
                 self.shared.config.metrics.unreadable.inc();
             }
-            let blocked = entry.channel.as_ref().is_some_and(|channel| self.blocked.iter().any(|blocked| *blocked.channel == *channel));
+            let blocked = entry
+                .channel
+                .as_ref()
+                .is_some_and(|channel| self.blocked.iter().any(|blocked| *blocked.channel == *channel));
             self.queue.push(entry.index, messages.unwrap_or_default(), blocked, epoch);
         }
         self.adjust_pending(to_i64(self.queue.message_count() - count_before));
@@ -201,7 +219,8 @@ impl Feed {
         if age >= BACKLOG_AGE_MIN {
             self.last_disk_skip_at = Some(Instant::now());
             let reason = "a disk was nearly full, so the oldest waiting messages were skipped".to_owned();
-            self.skip_older_than(&Failure { kind: FailureKind::Unavailable, reason, retry_after: None }, age / 10 * 9).await;
+            self.skip_older_than(&Failure { kind: FailureKind::Unavailable, reason, retry_after: None }, age / 10 * 9)
+                .await;
         }
     }
 
@@ -214,10 +233,13 @@ impl Feed {
         if !self.refresh_batch().await {
             return;
         }
-        let Some(batch) = self.queue.next_batch(self.sizer.size(), self.shared.config.batch_limits.bytes_max) else { return };
+        let Some(batch) = self.queue.next_batch(self.sizer.size(), self.shared.config.batch_limits.bytes_max) else {
+            return;
+        };
         let last_timestamp_s = batch.messages.last().map_or(0, |message| message.timestamp_s);
         let started_at = Instant::now();
-        let (outcome, Batch { positions, has_other_lanes, .. }) = (self.shared.send_unless_stopped(&batch, &self.stop).await, batch);
+        let (outcome, Batch { positions, has_other_lanes, .. }) =
+            (self.shared.send_unless_stopped(&batch, &self.stop).await, batch);
         match outcome {
             None => {}
             Some(Ok(())) => {
@@ -260,11 +282,13 @@ impl Feed {
         }
     }
 
-    /// Skips messages that are too old, if the consumer has accepted nothing for a while. True: some were skipped, and the feed continues after a delay.
+    /// Skips messages that are too old, if the consumer has accepted nothing for a while. True: some were skipped, and
+    /// the feed continues after a delay.
     async fn skip_if_expired(&mut self, failure: &Failure) -> bool {
         let failing_for = self.failing_since.get_or_insert_with(Instant::now).elapsed();
         let retention = self.shared.config.dead_letter_policy.retention;
-        let has_skipped = failing_for >= retention / SKIP_GRACE_DIVISOR && self.skip_older_than(failure, retention).await;
+        let has_skipped =
+            failing_for >= retention / SKIP_GRACE_DIVISOR && self.skip_older_than(failure, retention).await;
         if has_skipped {
             self.resume_at = Some(Instant::now() + self.sizer.next_backoff(failure));
         }
@@ -276,7 +300,9 @@ impl Feed {
         let (journal, policy) = (self.shared.journal(), &self.shared.config.dead_letter_policy);
         let now_ms = journal.now_ms();
         let cutoff_ms = now_ms.saturating_sub(i64::try_from(retention.as_millis()).unwrap_or(i64::MAX));
-        let Some((index, front)) = self.queue.front().filter(|(_, front)| front.timestamp_s.saturating_mul(1_000) < cutoff_ms) else {
+        let Some((index, front)) =
+            self.queue.front().filter(|(_, front)| front.timestamp_s.saturating_mul(1_000) < cutoff_ms)
+        else {
             return false;
         };
         let previous = index.saturating_sub(1);
@@ -284,12 +310,16 @@ impl Feed {
             let newest = self.shared.applied_index(self.group).await?;
             let upto = seek::last_older_than(journal, self.group, previous, newest, cutoff_ms).await?;
             let deadline = Instant::now() + COUNT_TIMEOUT;
-            let mut summary = seek::count_messages(journal, &*self.shared.consumer, self.group, previous, upto, deadline).await?;
-            let (first, after) = self.skipped.as_ref().map_or((front, previous), |skipped| (&skipped.first, skipped.after));
+            let mut summary =
+                seek::count_messages(journal, &*self.shared.consumer, self.group, previous, upto, deadline).await?;
+            let (first, after) =
+                self.skipped.as_ref().map_or((front, previous), |skipped| (&skipped.first, skipped.after));
             summary.messages += self.skipped.as_ref().map_or(0, |skipped| skipped.messages);
             let entry_range = EntryRange { group: self.group, after, upto, summary };
             if upto > previous {
-                journal.put_dead_letter(new_dead_letter::for_skipped(policy, first, failure, entry_range, now_ms)).await?;
+                journal
+                    .put_dead_letter(new_dead_letter::for_skipped(policy, first, failure, entry_range, now_ms))
+                    .await?;
             }
             Ok::<_, wk_rpc::CallError>((SkippedRange { first: first.clone(), after, messages: summary.messages }, upto))
         };
@@ -299,7 +329,9 @@ impl Feed {
                 let messages = skipped.messages;
                 let reason = &failure.reason;
                 tracing::warn!(consumer, group = self.group, messages, reason, "old messages are passed over");
-                self.shared.consumer.on_dead_lettered(messages - self.skipped.as_ref().map_or(0, |previous| previous.messages));
+                self.shared
+                    .consumer
+                    .on_dead_lettered(messages - self.skipped.as_ref().map_or(0, |previous| previous.messages));
                 self.adjust_pending(-to_i64(self.queue.message_count()));
                 self.queue = Queue::default();
                 self.read_index = upto;

@@ -1,22 +1,25 @@
 //! Sends the messages of the journal to consumers in commit order, with durable cursors.
 //!
-//! The journal has a row for each log entry that stores or changes messages (`docs/links-and-moves.md` §3). A [`Consumer`] takes them in batches. Each consumer has a
-//! name, and a cursor of its own in each group of channels, so consumers do not wait for each other.
+//! The journal has a row for each log entry that stores or changes messages (`docs/links-and-moves.md` §3). A
+//! [`Consumer`] takes them in batches. Each consumer has a name, and a cursor of its own in each group of channels, so
+//! consumers do not wait for each other.
 //!
 //! Parts
 //! - [`consumer`]: the interface of a consumer.
-//! - [`queue`] builds the next batch and moves the cursor. [`batch_sizer`] chooses the batch size. [`suspect`] decides whether a message that fails in a
-//!   batch of its own is faulty. These three do no I/O.
-//! - [`feed`] runs one group: journal → queue → consumer. [`new_dead_letter`] creates dead letters for messages that are never accepted. [`cursors`] saves
-//!   positions.
-//! - [`registry`] registers consumers, [`subscription`] runs their feeds. [`seek`] finds positions by time and counts messages.
+//! - [`queue`] builds the next batch and moves the cursor. [`batch_sizer`] chooses the batch size. [`suspect`] decides
+//!   whether a message that fails in a batch of its own is faulty. These three do no I/O.
+//! - [`feed`] runs one group: journal → queue → consumer. [`new_dead_letter`] creates dead letters for messages that
+//!   are never accepted. [`cursors`] saves positions.
+//! - [`registry`] registers consumers, [`subscription`] runs their feeds. [`seek`] finds positions by time and counts
+//!   messages.
 //! - [`spool`]: notices about users that a backend has not accepted yet.
 //! - For operators: [`dead_letters`] sends dead letters again, [`replay`] sends old messages again.
 //!
 //! Invariants
-//! - At least once: a cursor moves only past messages that the consumer has accepted, or that are stored as dead letters.
-//! - Groups do not wait for each other: each has its own task. Within a group, a failing message blocks only its own channel, as long as others are
-//!   accepted.
+//! - At least once: a cursor moves only past messages that the consumer has accepted, or that are stored as dead
+//!   letters.
+//! - Groups do not wait for each other: each has its own task. Within a group, a failing message blocks only its own
+//!   channel, as long as others are accepted.
 //! - The journal keeps nothing for a consumer that was removed.
 //! - A message is sent as it is stored at that moment, also after it has waited. A change never overtakes its message.
 //!

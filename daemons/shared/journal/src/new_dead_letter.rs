@@ -17,7 +17,13 @@ pub(crate) struct EntryRange {
 }
 
 /// Creates the dead letter for a message that was refused `attempts` times.
-pub(crate) fn for_refused(policy: &DeadLetterPolicy, message: &Message, failure: &Failure, attempts: u32, now_ms: i64) -> pb::DeadLetter {
+pub(crate) fn for_refused(
+    policy: &DeadLetterPolicy,
+    message: &Message,
+    failure: &Failure,
+    attempts: u32,
+    now_ms: i64,
+) -> pb::DeadLetter {
     let seq = u32::try_from(message.seq).unwrap_or(u32::MAX);
     let position = pb::Position { channel: Some(pb::ChannelRef::clone(&message.channel)), seq };
     pb::DeadLetter { attempts, ..build(policy, message, failure, What::Message(position), now_ms) }
@@ -25,13 +31,26 @@ pub(crate) fn for_refused(policy: &DeadLetterPolicy, message: &Message, failure:
 
 /// Creates one dead letter for a range of messages that were skipped as too old.
 /// Its key comes from `first`, so a later dead letter for a longer range replaces it.
-pub(crate) fn for_skipped(policy: &DeadLetterPolicy, first: &Message, failure: &Failure, range: EntryRange, now_ms: i64) -> pb::DeadLetter {
+pub(crate) fn for_skipped(
+    policy: &DeadLetterPolicy,
+    first: &Message,
+    failure: &Failure,
+    range: EntryRange,
+    now_ms: i64,
+) -> pb::DeadLetter {
     let EntryRange { group, after, upto, summary } = range;
-    let skipped = pb::Passed { group, after, upto, messages: summary.messages, until_ms: secs_to_ms(summary.last_timestamp_s) };
+    let skipped =
+        pb::Passed { group, after, upto, messages: summary.messages, until_ms: secs_to_ms(summary.last_timestamp_s) };
     build(policy, first, failure, What::Passed(skipped), now_ms)
 }
 
-fn build(policy: &DeadLetterPolicy, message: &Message, failure: &Failure, subject: What, now_ms: i64) -> pb::DeadLetter {
+fn build(
+    policy: &DeadLetterPolicy,
+    message: &Message,
+    failure: &Failure,
+    subject: What,
+    now_ms: i64,
+) -> pb::DeadLetter {
     let key = pb::DeadKey {
         endpoint: policy.endpoint.clone(),
         time_ms: secs_to_ms(message.timestamp_s),

@@ -1,6 +1,7 @@
 //! Queue between the journal and a consumer, for one group. It does no I/O.
 //!
-//! A channel can be *blocked*: its messages stay in the queue while other channels continue. The cursor cannot move past a blocked message.
+//! A channel can be *blocked*: its messages stay in the queue while other channels continue. The cursor cannot move
+//! past a blocked message.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -28,7 +29,8 @@ struct Item {
 pub struct Batch<'a> {
     /// At least one message. They are in commit order, and all of one lane.
     pub messages: Vec<&'a Message>,
-    /// True: send the batch over a separate connection, because its only message has already failed in a batch of its own.
+    /// True: send the batch over a separate connection, because its only message has already failed in a batch of its
+    /// own.
     pub isolated: bool,
     /// Positions of the messages in the queue.
     pub(crate) positions: Vec<usize>,
@@ -39,7 +41,12 @@ pub struct Batch<'a> {
 impl<'a> Batch<'a> {
     /// Creates a batch of these messages.
     pub fn new(messages: &'a [Message]) -> Self {
-        Self { messages: messages.iter().collect(), isolated: false, positions: (0..messages.len()).collect(), has_other_lanes: false }
+        Self {
+            messages: messages.iter().collect(),
+            isolated: false,
+            positions: (0..messages.len()).collect(),
+            has_other_lanes: false,
+        }
     }
 
     /// Lane of the messages.
@@ -107,12 +114,14 @@ impl Queue {
         }
     }
 
-    /// Returns the next batch: the oldest messages of one lane within the limits. A single message may exceed the size limit. Blocked channels are left
-    /// out, and so are messages behind one of their channel in another lane. `None`: there is nothing to send.
+    /// Returns the next batch: the oldest messages of one lane within the limits. A single message may exceed the size
+    /// limit. Blocked channels are left out, and so are messages behind one of their channel in another lane. `None`:
+    /// there is nothing to send.
     pub(crate) fn next_batch(&self, messages_max: usize, bytes_max: usize) -> Option<Batch<'_>> {
         let lane = self.first_unblocked()?.lane;
         let capacity = messages_max.min(self.unblocked_count());
-        let (mut messages, mut positions, mut deferred) = (Vec::with_capacity(capacity), Vec::with_capacity(capacity), HashSet::new());
+        let (mut messages, mut positions, mut deferred) =
+            (Vec::with_capacity(capacity), Vec::with_capacity(capacity), HashSet::new());
         // The sizes include brackets around the messages and commas between them.
         let mut bytes = 1;
         for (position, item) in self.items.iter().enumerate().filter(|(_, item)| !item.is_blocked) {
@@ -183,7 +192,8 @@ impl Queue {
         self.items.iter().position(|item| item.message.as_ref().is_some_and(|message| *message.channel == *channel))
     }
 
-    /// Identifies the message at a position: the index of its entry, and its sequence number. Unlike the position, this never changes.
+    /// Identifies the message at a position: the index of its entry, and its sequence number. Unlike the position, this
+    /// never changes.
     pub(crate) fn identity(&self, position: usize) -> Option<(u64, u64)> {
         let item = self.items.get(position)?;
         Some((item.index, item.message.as_ref()?.seq))
@@ -203,8 +213,9 @@ impl Queue {
         firsts.iter().cycle().skip(skipped).take(count_max.min(firsts.len())).copied().collect()
     }
 
-    /// Like [`Self::probe_candidates`], but ignores the order within channels and skips the position `except`. A change still never overtakes its message.
-    /// Returns two messages, which advance with each `round`, and the newest one, which may be accepted even if many older ones are refused.
+    /// Like [`Self::probe_candidates`], but ignores the order within channels and skips the position `except`. A change
+    /// still never overtakes its message. Returns two messages, which advance with each `round`, and the newest one,
+    /// which may be accepted even if many older ones are refused.
     pub(crate) fn fallback_probes(&self, lane: u8, except: Option<usize>, round: usize) -> Vec<usize> {
         let mut seen = HashSet::new();
         let to_candidate = |(position, item): (usize, &Item)| {
@@ -304,14 +315,20 @@ mod tests {
 
     fn sample_queue() -> Queue {
         let mut queue = Queue::default();
-        for (index, (channel, ids)) in (1..).zip([("a", &[1, 2][..]), ("b", &[3, 4]), ("c", &[5]), ("a", &[6]), ("d", &[7])]) {
+        for (index, (channel, ids)) in
+            (1..).zip([("a", &[1, 2][..]), ("b", &[3, 4]), ("c", &[5]), ("a", &[6]), ("d", &[7])])
+        {
             queue.push(index, messages(channel, ids), false, 0);
         }
         queue
     }
 
     fn ids(queue: &Queue, positions: impl IntoIterator<Item = usize>) -> Vec<i64> {
-        positions.into_iter().filter_map(|position| queue.single_batch(position, false)).map(|batch| batch.messages[0].id).collect()
+        positions
+            .into_iter()
+            .filter_map(|position| queue.single_batch(position, false))
+            .map(|batch| batch.messages[0].id)
+            .collect()
     }
 
     #[test]
@@ -320,7 +337,10 @@ mod tests {
         let channel_a = Arc::clone(&messages("a", &[1])[0].channel);
         queue.set_blocked(&channel_a, true);
         let probes = |count_max, round| ids(&queue, queue.probe_candidates(0, count_max, round));
-        assert_eq!((probes(2, 0), probes(2, 1), probes(9, 0), probes(9, 9)), (vec![3, 5], vec![7, 3], vec![3, 5, 7], vec![3, 5, 7]));
+        assert_eq!(
+            (probes(2, 0), probes(2, 1), probes(9, 0), probes(9, 9)),
+            (vec![3, 5], vec![7, 3], vec![3, 5, 7], vec![3, 5, 7])
+        );
         let fallback = |round| ids(&queue, queue.fallback_probes(0, queue.first_in_channel(&channel_a), round));
         assert_eq!((fallback(0), fallback(1), fallback(3)), (vec![2, 3, 7], vec![4, 5, 7], vec![2, 3, 7]));
         assert!(Queue::default().probe_candidates(0, 3, 7).is_empty() && queue.probe_candidates(1, 3, 0).is_empty());
@@ -342,8 +362,9 @@ mod tests {
         let first = queue.first_in_channel(&channel_a).expect("it waits");
         assert_eq!((ids(&queue, [first]), queue.complete(&[first])), (vec![1], None));
         queue.set_blocked(&channel_a, false);
-        let rest =
-            queue.next_batch(9, 1_000).map(|batch| (batch.messages.iter().map(|message| message.id).collect::<Vec<_>>(), batch.positions));
+        let rest = queue
+            .next_batch(9, 1_000)
+            .map(|batch| (batch.messages.iter().map(|message| message.id).collect::<Vec<_>>(), batch.positions));
         let (rest, positions) = rest.expect("they go on");
         assert_eq!((rest, queue.blocked_bytes()), (vec![2, 6, 9], 0));
         assert_eq!((queue.complete(&positions), queue.message_count()), (Some(7), 0));
@@ -352,12 +373,19 @@ mod tests {
     #[test]
     fn batches_by_lane_and_keeps_changes_after_their_message() {
         let changes = |channel, ids| {
-            messages(channel, ids).into_iter().map(|new| Message { lane: 1, change: MessageChange::Delete, ..new }).collect()
+            messages(channel, ids)
+                .into_iter()
+                .map(|new| Message { lane: 1, change: MessageChange::Delete, ..new })
+                .collect()
         };
         let mut queue = Queue::default();
-        for (index, entry) in
-            (1..).zip([changes("a", &[1]), messages("b", &[2]), changes("b", &[2]), messages("a", &[3]), changes("c", &[4])])
-        {
+        for (index, entry) in (1..).zip([
+            changes("a", &[1]),
+            messages("b", &[2]),
+            changes("b", &[2]),
+            messages("a", &[3]),
+            changes("c", &[4]),
+        ]) {
             queue.push(index, entry, false, 0);
         }
         assert_eq!(

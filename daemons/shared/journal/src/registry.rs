@@ -41,7 +41,8 @@ pub struct Registration {
 }
 
 impl Consumers {
-    /// Creates an empty set of consumers. Cursors are saved periodically until `stop`, and once more when the feeds of a consumer have ended.
+    /// Creates an empty set of consumers. Cursors are saved periodically until `stop`, and once more when the feeds of
+    /// a consumer have ended.
     #[must_use]
     pub fn new(journal: Arc<dyn Journal>, tasks: &TaskTracker, stop: &CancellationToken) -> Self {
         let cursors = UnsavedCursors::default();
@@ -63,8 +64,9 @@ impl Consumers {
         Ok(self.registration(name, starts, None))
     }
 
-    /// Registers a consumer for a replay. It gets the messages stored between `time_ms` and now, and then ends.
-    /// Also returns the actual start time, which is later than `time_ms` if the journal no longer has the older messages. Unit: ms since 1970.
+    /// Registers a consumer for a replay. It gets the messages stored between `time_ms` and now, and then ends. Also
+    /// returns the actual start time, which is later than `time_ms` if the journal no longer has the older messages.
+    /// Unit: ms since 1970.
     ///
     /// # Errors
     /// [`CallError`]. Then the consumer is not registered.
@@ -77,19 +79,27 @@ impl Consumers {
         for (group, &end) in (0_u32..).zip(&ends) {
             let start = seek::last_older_than(&*self.journal, group, 0, end, time_ms).await?;
             if start == 0 {
-                let first_ms =
-                    self.journal.read(seek::metadata_request(group, 0, 1)).await?.entries.first().map(|entry| entry.timestamp * 1_000);
+                let first_ms = self
+                    .journal
+                    .read(seek::metadata_request(group, 0, 1))
+                    .await?
+                    .entries
+                    .first()
+                    .map(|entry| entry.timestamp * 1_000);
                 oldest_ms = oldest_ms.into_iter().chain(first_ms).min();
             }
             has_older |= start > 0;
             starts.push(start);
         }
-        self.journal.save_cursors((0..).zip(&starts).map(|(group, start)| group_cursor(name, group, *start)).collect()).await?;
+        self.journal
+            .save_cursors((0..).zip(&starts).map(|(group, start)| group_cursor(name, group, *start)).collect())
+            .await?;
         let from_ms = if has_older { time_ms } else { oldest_ms.map_or(time_ms, |oldest| oldest.max(time_ms)) };
         Ok((self.registration(name, starts, Some(ends)), from_ms))
     }
 
-    /// Returns the replay that was registered by [`Self::register_since`], if a previous run of the process did not finish it.
+    /// Returns the replay that was registered by [`Self::register_since`], if a previous run of the process did not
+    /// finish it.
     ///
     /// # Errors
     /// [`CallError`].
@@ -103,7 +113,8 @@ impl Consumers {
         Registration { consumers: self.clone(), name: name.into(), start_indexes, end_indexes }
     }
 
-    /// Removes a consumer whose feeds have ended, so that the journal keeps nothing for it. Returns the number of its cursors.
+    /// Removes a consumer whose feeds have ended, so that the journal keeps nothing for it. Returns the number of its
+    /// cursors.
     ///
     /// # Errors
     /// Cursors could not be loaded or removed. The caller should retry.
@@ -146,14 +157,17 @@ impl Consumers {
     }
 }
 
-/// Returns the start index of each group: its cursor, or else its newest index. Also returns new cursors for the groups that had none.
+/// Returns the start index of each group: its cursor, or else its newest index. Also returns new cursors for the groups
+/// that had none.
 fn resolve_starts(name: &str, loaded: &pb::LoadCursorsReply) -> (Vec<u64>, Vec<pb::Cursor>) {
     let mut new_cursors = Vec::new();
-    let starts = (0_u32..).zip(&loaded.applied).map(|(group, &applied)| match loaded.cursors.iter().find(|c| c.group == group) {
-        Some(cursor) => cursor.index,
-        None => {
-            new_cursors.push(group_cursor(name, group, applied));
-            applied
+    let starts = (0_u32..).zip(&loaded.applied).map(|(group, &applied)| {
+        match loaded.cursors.iter().find(|c| c.group == group) {
+            Some(cursor) => cursor.index,
+            None => {
+                new_cursors.push(group_cursor(name, group, applied));
+                applied
+            }
         }
     });
     (starts.collect(), new_cursors)
@@ -165,7 +179,8 @@ impl Registration {
         &self.start_indexes
     }
 
-    /// Runs a feed for each group until `scope.stop`. Messages that are not accepted by then stay in the journal for the next run of the process.
+    /// Runs a feed for each group until `scope.stop`. Messages that are not accepted by then stay in the journal for
+    /// the next run of the process.
     pub fn start(self, consumer: Arc<dyn Consumer>, config: ConsumerConfig, scope: &TaskScope) -> Subscription {
         Subscription::start(self, consumer, config, scope)
     }

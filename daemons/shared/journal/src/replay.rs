@@ -28,18 +28,23 @@ struct ActiveReplay {
 }
 
 impl Replay {
-    /// Creates the replay state of a consumer. `unfinished` is a replay from a previous run of the process that has been resumed.
+    /// Creates the replay state of a consumer. `unfinished` is a replay from a previous run of the process that has
+    /// been resumed.
     pub fn new(consumers: Consumers, consumer: &str, unfinished: Option<Subscription>) -> Self {
         let active = unfinished.map(|subscription| ActiveReplay { from_ms: 0, subscription });
         Self { consumers, name: consumer_name(consumer), active: Mutex::new(active) }
     }
 
-    /// Begins a replay of the messages since `from_ms`. Returns the actual start time, which is later if the older messages no longer exist.
-    /// `start_feeds` is called with that time and must start the feeds. Unit: ms since 1970.
+    /// Begins a replay of the messages since `from_ms`. Returns the actual start time, which is later if the older
+    /// messages no longer exist. `start_feeds` is called with that time and must start the feeds. Unit: ms since 1970.
     ///
     /// # Errors
     /// The journal could not be read, or the previous replay could not be ended.
-    pub async fn begin(&self, from_ms: u64, start_feeds: impl FnOnce(Registration, u64) -> Subscription) -> Result<u64, CallError> {
+    pub async fn begin(
+        &self,
+        from_ms: u64,
+        start_feeds: impl FnOnce(Registration, u64) -> Subscription,
+    ) -> Result<u64, CallError> {
         let mut active = self.active.lock().await;
         if let Some(previous) = active.take() {
             previous.subscription.unsubscribe().await?;
@@ -56,6 +61,10 @@ impl Replay {
         let active = self.active.lock().await;
         let ActiveReplay { from_ms, subscription } = active.as_ref().filter(|active| !active.subscription.is_done())?;
         let (messages, last_timestamp_s) = subscription.accepted();
-        Some(api::ReplayProgress { from_ms: *from_ms, at_ms: u64::try_from(last_timestamp_s).unwrap_or(0).saturating_mul(1_000), messages })
+        Some(api::ReplayProgress {
+            from_ms: *from_ms,
+            at_ms: u64::try_from(last_timestamp_s).unwrap_or(0).saturating_mul(1_000),
+            messages,
+        })
     }
 }

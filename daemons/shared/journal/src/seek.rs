@@ -1,4 +1,5 @@
-//! Finds positions in the journal by time, and counts the messages between them. Entries are read without their messages.
+//! Finds positions in the journal by time, and counts the messages between them. Entries are read without their
+//! messages.
 
 use tokio::time::Instant;
 use wk_proto::cluster::v1 as pb;
@@ -8,7 +9,8 @@ use crate::consumer::Consumer;
 use crate::journal::Journal;
 use crate::limits::METADATA_ENTRIES_MAX;
 
-/// Number of entries in the first read, when looking for an entry whose messages still exist. If all have been deleted, the next read is larger.
+/// Number of entries in the first read, when looking for an entry whose messages still exist. If all have been deleted,
+/// the next read is larger.
 const FIRST_READ_ENTRIES: u32 = 4;
 
 /// Creates a request for entries without their messages.
@@ -16,11 +18,18 @@ pub(crate) fn metadata_request(group: u32, after: u64, limit: u32) -> pb::Journa
     pb::JournalRequest { group, after, limit, bare: true, changes: true, ..pb::JournalRequest::default() }
 }
 
-/// Returns the newest index between `after` and `upto` whose messages are older than `time_ms`, or `after` when there is none. Uses binary search.
+/// Returns the newest index between `after` and `upto` whose messages are older than `time_ms`, or `after` when there
+/// is none. Uses binary search.
 ///
 /// # Errors
 /// [`CallError`].
-pub(crate) async fn last_older_than(journal: &dyn Journal, group: u32, after: u64, upto: u64, time_ms: i64) -> Result<u64, CallError> {
+pub(crate) async fn last_older_than(
+    journal: &dyn Journal,
+    group: u32,
+    after: u64,
+    upto: u64,
+    time_ms: i64,
+) -> Result<u64, CallError> {
     let (mut low, mut high) = (after, upto);
     while low < high {
         let middle = low + (high - low) / 2;
@@ -34,13 +43,20 @@ pub(crate) async fn last_older_than(journal: &dyn Journal, group: u32, after: u6
 
 /// Returns index and time of the first entry in `(after, upto]` whose messages still exist.
 /// A cluster daemon of an earlier release sends no times; then the result is `None`, and nothing counts as old.
-async fn first_stored(journal: &dyn Journal, group: u32, mut after: u64, upto: u64) -> Result<Option<(u64, i64)>, CallError> {
+async fn first_stored(
+    journal: &dyn Journal,
+    group: u32,
+    mut after: u64,
+    upto: u64,
+) -> Result<Option<(u64, i64)>, CallError> {
     let mut limit = FIRST_READ_ENTRIES;
     while after < upto {
         let reply = journal.read(metadata_request(group, after, limit)).await?;
         let found = reply.entries.iter().find(|entry| entry.timestamp > 0 || !entry.records.is_empty());
         if let Some(entry) = found {
-            return Ok(Some((entry.index, entry.timestamp)).filter(|(index, timestamp)| *index <= upto && *timestamp > 0));
+            return Ok(
+                Some((entry.index, entry.timestamp)).filter(|(index, timestamp)| *index <= upto && *timestamp > 0)
+            );
         }
         if reply.upto <= after {
             return Ok(None);
@@ -60,7 +76,8 @@ pub(crate) struct RangeSummary {
     pub(crate) last_timestamp_s: i64,
 }
 
-/// Counts the messages that `consumer` wants after `after`, up to `upto`. Stops at the time `deadline`, and returns the count so far.
+/// Counts the messages that `consumer` wants after `after`, up to `upto`. Stops at the time `deadline`, and returns the
+/// count so far.
 ///
 /// # Errors
 /// [`CallError`].
@@ -75,11 +92,13 @@ pub(crate) async fn count_messages(
     let mut summary = RangeSummary::default();
     while after < upto && Instant::now() < deadline {
         let reply = journal.read(metadata_request(group, after, METADATA_ENTRIES_MAX)).await?;
-        let is_wanted = |entry: &&pb::JournalEntry| entry.index <= upto && entry.channel.is_some() && consumer.wants(entry);
+        let is_wanted =
+            |entry: &&pb::JournalEntry| entry.index <= upto && entry.channel.is_some() && consumer.wants(entry);
         for entry in reply.entries.iter().filter(is_wanted) {
             summary.messages += u64::from(entry.count);
             summary.last_timestamp_s = entry.timestamp;
-            summary.first_timestamp_s = if summary.first_timestamp_s == 0 { entry.timestamp } else { summary.first_timestamp_s };
+            summary.first_timestamp_s =
+                if summary.first_timestamp_s == 0 { entry.timestamp } else { summary.first_timestamp_s };
         }
         if reply.upto <= after {
             break;

@@ -1,9 +1,10 @@
-//! Spool: a durable queue of notices that a backend has not accepted yet, stored as rows in the cluster. The api daemon writes the rows.
-//! Workers write them while the api daemon is unavailable.
+//! Spool: a durable queue of notices that a backend has not accepted yet, stored as rows in the cluster. The api daemon
+//! writes the rows. Workers write them while the api daemon is unavailable.
 //!
-//! There is one queue for each endpoint, event and node (`line` in the proto): `default/msg.offline/1001`. Its rows keep the order in which they were written.
-//! A node writes only its own queue, but reads those of all nodes, because an earlier serving node may have left rows.
-//! Format 1 of a row's value: the version, then the kind and the body of each item. Golden vector: `testdata/spool/v1`.
+//! There is one queue for each endpoint, event and node (`line` in the proto): `default/msg.offline/1001`. Its rows
+//! keep the order in which they were written. A node writes only its own queue, but reads those of all nodes, because
+//! an earlier serving node may have left rows. Format 1 of a row's value: the version, then the kind and the body of
+//! each item. Golden vector: `testdata/spool/v1`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -136,7 +137,13 @@ pub struct Spool {
 
 impl Spool {
     /// Creates the queue for an event of a node and an endpoint. `incarnation` is that of this process.
-    pub fn new(cluster: ClusterDataClient, endpoint: &str, event: &str, node: NodeId, incarnation: Incarnation) -> Self {
+    pub fn new(
+        cluster: ClusterDataClient,
+        endpoint: &str,
+        event: &str,
+        node: NodeId,
+        incarnation: Incarnation,
+    ) -> Self {
         let (queue_name, writer_id) = (format!("{endpoint}/{event}/{node}"), incarnation << 32);
         Self {
             cluster,
@@ -165,7 +172,9 @@ impl Spool {
             let written_count = positions.len();
             let mut commands = Vec::new();
             let mut bytes = 0;
-            while let Some(value) = values.next_if(|value| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES_MAX) {
+            while let Some(value) =
+                values.next_if(|value| commands.is_empty() || bytes + value.len() <= PROPOSAL_BYTES_MAX)
+            {
                 let position = self.next_position();
                 bytes += value.len();
                 positions.push(position);
@@ -197,8 +206,12 @@ impl Spool {
     /// # Errors
     /// [`CallError`].
     pub async fn read_after(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
-        let request =
-            pb::SpoolRequest { line: self.queue_name.clone(), limit, after: after.map(|position| self.key(position)), all_nodes: true };
+        let request = pb::SpoolRequest {
+            line: self.queue_name.clone(),
+            limit,
+            after: after.map(|position| self.key(position)),
+            all_nodes: true,
+        };
         let reply = self.cluster.spool(request).await?;
         let row = |row: pb::SpoolRow| {
             let key = row.key.unwrap_or_default();
@@ -211,7 +224,12 @@ impl Spool {
         };
         // UNTIL 0.4: a cluster daemon of an earlier release always begins with the oldest row.
         let rows = reply.rows.into_iter().map(row).filter(|row| after.is_none_or(|after| row.position > after));
-        Ok(RowPage { rows: rows.collect(), total_bytes: reply.bytes, has_more: reply.more, clocks_differ: reply.clocks_differ })
+        Ok(RowPage {
+            rows: rows.collect(),
+            total_bytes: reply.bytes,
+            has_more: reply.more,
+            clocks_differ: reply.clocks_differ,
+        })
     }
 
     /// Removes rows.
@@ -267,7 +285,8 @@ mod tests {
 
     #[test]
     fn rows_are_bounded_and_ordered() {
-        let items = [item(Kind::Online, 9), item(Kind::Online, ROW_BYTES_MAX), item(Kind::Online, 1), item(Kind::Online, 2)];
+        let items =
+            [item(Kind::Online, 9), item(Kind::Online, ROW_BYTES_MAX), item(Kind::Online, 1), item(Kind::Online, 2)];
         assert_eq!(split_into_rows(&items).iter().map(|row| row.len()).collect::<Vec<_>>(), [1, 1, 2]);
         assert_eq!(split_into_rows(&items).concat(), items);
         assert!(split_into_rows(&[]).is_empty());

@@ -55,7 +55,8 @@ pub struct BatchLimits {
 /// Rules for giving up on messages that the consumer does not accept.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterPolicy {
-    /// A single message becomes a dead letter after this many refusals, if the consumer accepts other messages in between. 0: never.
+    /// A single message becomes a dead letter after this many refusals, if the consumer accepts other messages in
+    /// between. 0: never.
     pub refusals_max: u32,
     /// While the consumer accepts nothing, messages older than this are skipped.
     pub retention: Duration,
@@ -134,13 +135,17 @@ impl SharedState {
 
     async fn send(&self, batch: &Batch<'_>) -> SendResult {
         let lane_seq = &self.last_accepted_seq[usize::from(batch.lane())];
-        let (seq, last_accepted) = (self.last_request_seq.fetch_add(1, Ordering::Relaxed) + 1, lane_seq.load(Ordering::Relaxed));
+        let (seq, last_accepted) =
+            (self.last_request_seq.fetch_add(1, Ordering::Relaxed) + 1, lane_seq.load(Ordering::Relaxed));
         match self.consumer.consume(batch).await {
             Ok(()) => {
                 lane_seq.fetch_max(seq, Ordering::Relaxed);
                 Ok(())
             }
-            Err(failure) => Err((failure, RequestSeqs { last_started: self.last_request_seq.load(Ordering::Relaxed), last_accepted })),
+            Err(failure) => Err((
+                failure,
+                RequestSeqs { last_started: self.last_request_seq.load(Ordering::Relaxed), last_accepted },
+            )),
         }
     }
 
@@ -175,23 +180,42 @@ impl std::fmt::Debug for Subscription {
 }
 
 impl Subscription {
-    /// Runs a feed for each group until `scope.stop`. Messages that are not accepted by then stay in the journal for the next run of the process.
-    pub(crate) fn start(registration: Registration, consumer: Arc<dyn Consumer>, config: ConsumerConfig, scope: &TaskScope) -> Self {
+    /// Runs a feed for each group until `scope.stop`. Messages that are not accepted by then stay in the journal for
+    /// the next run of the process.
+    pub(crate) fn start(
+        registration: Registration,
+        consumer: Arc<dyn Consumer>,
+        config: ConsumerConfig,
+        scope: &TaskScope,
+    ) -> Self {
         let Registration { consumers, name, start_indexes, end_indexes } = registration;
         let progress = start_indexes.iter().map(|_| Mutex::default()).collect();
         let last_accepted_seq = std::array::from_fn(|_| AtomicU64::new(0));
-        let shared =
-            Arc::new(SharedState { consumers, name, consumer, config, progress, last_request_seq: AtomicU64::new(0), last_accepted_seq });
+        let shared = Arc::new(SharedState {
+            consumers,
+            name,
+            consumer,
+            config,
+            progress,
+            last_request_seq: AtomicU64::new(0),
+            last_accepted_seq,
+        });
         let running = spawn_feeds(&shared, &start_indexes, end_indexes.as_deref(), scope);
         Self { shared, scope: scope.clone(), running: running.into() }
     }
 
     /// Returns the time of the oldest message that was read and not accepted yet; 0: there is none. Unit: s since 1970.
     pub fn oldest_timestamp_s(&self) -> i64 {
-        self.shared.progress().map(|(_, progress)| progress.oldest_timestamp_s).filter(|oldest| *oldest > 0).min().unwrap_or(0)
+        self.shared
+            .progress()
+            .map(|(_, progress)| progress.oldest_timestamp_s)
+            .filter(|oldest| *oldest > 0)
+            .min()
+            .unwrap_or(0)
     }
 
-    /// Returns the number of messages accepted since the start, and the time of the last one; 0: none. Unit: s since 1970.
+    /// Returns the number of messages accepted since the start, and the time of the last one; 0: none. Unit: s
+    /// since 1970.
     pub fn accepted(&self) -> (u64, i64) {
         let groups = self.shared.progress().map(|(_, progress)| (progress.accepted, progress.last_timestamp_s));
         groups.fold((0, 0), |(total, latest_s), (count, timestamp_s)| (total + count, latest_s.max(timestamp_s)))
@@ -211,9 +235,12 @@ impl Subscription {
         let applied = journal.load_cursors(&self.shared.name).await?.applied;
         let mut lag = Lag::default();
         for ((group, progress), applied) in self.shared.progress().zip(applied) {
-            let unread = seek::count_messages(journal, &*self.shared.consumer, group, progress.read_index, applied, deadline).await?;
+            let unread =
+                seek::count_messages(journal, &*self.shared.consumer, group, progress.read_index, applied, deadline)
+                    .await?;
             lag.messages += progress.waiting + unread.messages;
-            let oldest = if progress.oldest_timestamp_s > 0 { progress.oldest_timestamp_s } else { unread.first_timestamp_s };
+            let oldest =
+                if progress.oldest_timestamp_s > 0 { progress.oldest_timestamp_s } else { unread.first_timestamp_s };
             if oldest > 0 && (lag.oldest_timestamp_s == 0 || oldest < lag.oldest_timestamp_s) {
                 lag.oldest_timestamp_s = oldest;
             }
@@ -231,7 +258,10 @@ impl Subscription {
         let name = &self.shared.name;
         let applied = self.shared.journal().load_cursors(name).await?.applied;
         // Saved cursors never decrease, so a late save by the old feeds has no effect.
-        self.shared.journal().save_cursors((0..).zip(&applied).map(|(group, index)| group_cursor(name, group, *index)).collect()).await?;
+        self.shared
+            .journal()
+            .save_cursors((0..).zip(&applied).map(|(group, index)| group_cursor(name, group, *index)).collect())
+            .await?;
         running.stop.cancel();
         running.feeds.wait().await;
         self.shared.consumers.cursors.discard(name);
@@ -269,7 +299,8 @@ fn spawn_feeds(shared: &Arc<SharedState>, starts: &[u64], ends: Option<&[u64]>, 
         if has_end && !stop_token.is_cancelled() {
             tracing::info!(consumer = &*shared.name, "everything was sent again");
             if let Err(err) = shared.consumers.remove(&shared.name).await {
-                tracing::warn!(consumer = &*shared.name, %err, "cursors of a finished replay were not removed: retrying at the next start");
+                tracing::warn!(consumer = &*shared.name, %err,
+                    "cursors of a finished replay were not removed: retrying at the next start");
             }
         }
     });

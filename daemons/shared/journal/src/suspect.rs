@@ -1,10 +1,12 @@
 //! Decides whether a failed delivery is the fault of the message or of the consumer. No I/O.
 //!
-//! A message is faulty when the consumer refused it several times in a batch of its own ("alone"), and accepted other messages in between. Broken
-//! connections, timeouts, and failures during an outage do not count as refusals. A message is also faulty when it has failed alone for an hour while
-//! others were accepted. Otherwise a message that crashes its consumer would block its channel forever.
+//! A message is faulty when the consumer refused it several times in a batch of its own ("alone"), and accepted other
+//! messages in between. Broken connections, timeouts, and failures during an outage do not count as refusals. A message
+//! is also faulty when it has failed alone for an hour while others were accepted. Otherwise a message that crashes its
+//! consumer would block its channel forever.
 //!
-//! Each attempt consists of two tries in a row. If one of the servers behind a load balancer is broken, the second try reaches another one.
+//! Each attempt consists of two tries in a row. If one of the servers behind a load balancer is broken, the second try
+//! reaches another one.
 
 use std::time::Duration;
 
@@ -13,7 +15,8 @@ use tokio::time::Instant;
 use crate::batch_sizer::requested_delay;
 use crate::consumer::{Failure, FailureKind};
 use crate::limits::{
-    REFUSAL_BACKOFF_MIN, REFUSALS_BEFORE_PROBE, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN, SUSPECT_BACKOFF_MAX, SUSPECT_FAILING_MAX,
+    REFUSAL_BACKOFF_MIN, REFUSALS_BEFORE_PROBE, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN, SUSPECT_BACKOFF_MAX,
+    SUSPECT_FAILING_MAX,
 };
 
 /// For this long after a failure, the consumer is assumed not to have recovered.
@@ -45,7 +48,8 @@ pub struct Suspect {
     started_at: Instant,
     /// Number of requests with this message alone.
     tries: u32,
-    /// Set between the two tries of an attempt: (other messages were accepted since the previous attempt, the first try was refused).
+    /// Set between the two tries of an attempt: (other messages were accepted since the previous attempt, the first try
+    /// was refused).
     first_try: Option<(bool, bool)>,
     /// Newest request that had begun when the last try ended.
     last_failure_seq: u64,
@@ -91,12 +95,14 @@ impl Suspect {
         self.tries
     }
 
-    /// Number of the newest request that had begun when the message last failed. If no later request succeeds, the consumer may be down.
+    /// Number of the newest request that had begun when the message last failed. If no later request succeeds, the
+    /// consumer may be down.
     pub fn last_failure_seq(&self) -> u64 {
         self.last_failure_seq
     }
 
-    /// Records that the consumer is down and nothing is sent before `until`. This time does not count against the message.
+    /// Records that the consumer is down and nothing is sent before `until`. This time does not count against the
+    /// message.
     pub fn record_outage(&mut self, until: Instant) {
         self.first_try = None;
         self.last_attempt_at = until;
@@ -104,15 +110,16 @@ impl Suspect {
     }
 
     /// True when newer messages of the same channel should be sent to test the consumer.
-    /// True only within [`PROBE_WINDOW`] of a failure. Later the consumer may have recovered, and an accepted newer message would not show that this one
-    /// is faulty.
+    /// True only within [`PROBE_WINDOW`] of a failure. Later the consumer may have recovered, and an accepted newer
+    /// message would not show that this one is faulty.
     pub fn should_probe(&self, now: Instant) -> bool {
         let is_refused = self.is_refused && self.refused_attempts >= self.refusals_max.min(REFUSALS_BEFORE_PROBE);
         let is_recent = self.last_attempt_at <= now && now - self.last_attempt_at < PROBE_WINDOW;
         self.refusals_max > 0 && is_recent && (is_refused || now - self.started_at >= SUSPECT_FAILING_MAX)
     }
 
-    /// Handles a failure of the message when it was sent alone. Not for [`FailureKind::Unavailable`], which says nothing about the message.
+    /// Handles a failure of the message when it was sent alone. Not for [`FailureKind::Unavailable`], which says
+    /// nothing about the message.
     pub fn record_failure(&mut self, failure: &Failure, request_seqs: RequestSeqs, now: Instant) -> Verdict {
         self.tries = self.tries.saturating_add(1);
         let others_accepted = request_seqs.last_accepted > self.last_failure_seq;
@@ -141,11 +148,17 @@ impl Suspect {
         let (backoff_min, backoff_max, backoff_steps) = match (was_refused, others_accepted) {
             (true, true) => (REFUSAL_BACKOFF_MIN, RETRY_BACKOFF_MAX, self.counted_refusals),
             (true, false) => (REFUSAL_BACKOFF_MIN, RETRY_BACKOFF_MAX, self.quiet_attempts),
-            (false, _) => {
-                (RETRY_BACKOFF_MIN, if self.others_succeeded { SUSPECT_BACKOFF_MAX } else { RETRY_BACKOFF_MAX }, self.backoff_steps)
-            }
+            (false, _) => (
+                RETRY_BACKOFF_MIN,
+                if self.others_succeeded { SUSPECT_BACKOFF_MAX } else { RETRY_BACKOFF_MAX },
+                self.backoff_steps,
+            ),
         };
-        Verdict::RetryAfter((backoff_min * (1 << backoff_steps.saturating_sub(1).min(16))).min(backoff_max).max(requested_delay(failure)))
+        Verdict::RetryAfter(
+            (backoff_min * (1 << backoff_steps.saturating_sub(1).min(16)))
+                .min(backoff_max)
+                .max(requested_delay(failure)),
+        )
     }
 }
 
@@ -154,9 +167,12 @@ mod tests {
     use super::FailureKind::{Overloaded, Refused, TooLarge, UnknownOutcome};
     use super::*;
 
-    /// Simulates tries of one message: the result of each, and whether another message was accepted before it. Returns the number of the try after which
-    /// the message counts as faulty.
-    fn tries_until_dead_letter(refusals_max: u32, tries: impl IntoIterator<Item = (FailureKind, bool)>) -> Option<usize> {
+    /// Simulates tries of one message: the result of each, and whether another message was accepted before it. Returns
+    /// the number of the try after which the message counts as faulty.
+    fn tries_until_dead_letter(
+        refusals_max: u32,
+        tries: impl IntoIterator<Item = (FailureKind, bool)>,
+    ) -> Option<usize> {
         let (mut now, mut request_seqs) = (Instant::now(), RequestSeqs::default());
         let mut suspect = Suspect::new(refusals_max, now);
         for (index, (kind, others_accepted)) in (1..).zip(tries) {
@@ -193,7 +209,10 @@ mod tests {
             "a message that keeps failing without a refusal is faulty after an hour"
         );
         assert_eq!(
-            (tries_until_dead_letter(0, attempts(Refused, true)), tries_until_dead_letter(0, attempts(UnknownOutcome, true))),
+            (
+                tries_until_dead_letter(0, attempts(Refused, true)),
+                tries_until_dead_letter(0, attempts(UnknownOutcome, true))
+            ),
             (None, None),
             "none is ever put aside"
         );
@@ -201,7 +220,10 @@ mod tests {
         let half_refused = (0..30).map(|index| if index % 2 == 0 { (Refused, true) } else { (UnknownOutcome, false) });
         assert_eq!(tries_until_dead_letter(5, half_refused), None);
         // Refusals during an outage, and broken connections while others are accepted, do not count.
-        let mixed = attempts(Refused, false).take(40).chain(attempts(UnknownOutcome, true).take(6)).chain(attempts(Refused, true));
+        let mixed = attempts(Refused, false)
+            .take(40)
+            .chain(attempts(UnknownOutcome, true).take(6))
+            .chain(attempts(Refused, true));
         assert_eq!(tries_until_dead_letter(5, mixed), Some(40 + 6 + 10));
     }
 

@@ -67,8 +67,14 @@ impl MemoryJournal {
     fn append_to(&self, channel: &str, (group, index, lane): (u32, u64, u32), ids: &[u8]) {
         let channel = pb::ChannelRef { id: channel.into(), r#type: lane };
         let (count, timestamp) = (u32::try_from(ids.len()).unwrap(), self.now_s());
-        let entry =
-            pb::JournalEntry { index, channel: Some(channel), count, records: ids.to_vec().into(), timestamp, ..Default::default() };
+        let entry = pb::JournalEntry {
+            index,
+            channel: Some(channel),
+            count,
+            records: ids.to_vec().into(),
+            timestamp,
+            ..Default::default()
+        };
         self.entries.lock().entry(group).or_default().push(entry);
         if let Some(applied) = self.applied.lock().get_mut(usize::try_from(group).unwrap()) {
             *applied = index;
@@ -86,7 +92,9 @@ impl MemoryJournal {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(Duration::from_secs(600), wait).await.unwrap_or_else(|_| unreachable!("saved: {:?}", self.cursors.lock()));
+        timeout(Duration::from_secs(600), wait)
+            .await
+            .unwrap_or_else(|_| unreachable!("saved: {:?}", self.cursors.lock()));
     }
 }
 
@@ -119,7 +127,8 @@ impl Journal for MemoryJournal {
     }
 
     async fn save_cursors(&self, cursors: Vec<pb::Cursor>) -> Result<(), CallError> {
-        let (should_fail, delay_ms) = (self.saves_fail.load(Ordering::Relaxed), self.save_delay_ms.load(Ordering::Relaxed));
+        let (should_fail, delay_ms) =
+            (self.saves_fail.load(Ordering::Relaxed), self.save_delay_ms.load(Ordering::Relaxed));
         if delay_ms > 0 {
             tokio::time::sleep(Duration::from_millis(delay_ms)).await;
         }
@@ -163,7 +172,8 @@ impl Journal for MemoryJournal {
     }
 }
 
-/// A consumer that records its messages. The first `failures_left` batches fail, and a batch with the message `hang_on` never ends.
+/// A consumer that records its messages. The first `failures_left` batches fail, and a batch with the message `hang_on`
+/// never ends.
 #[derive(Default)]
 struct FakeConsumer {
     accepted: Mutex<Vec<(u8, Vec<u8>)>>,
@@ -235,7 +245,8 @@ struct Fixture {
 
 fn consumer_config(messages_max: usize) -> ConsumerConfig {
     let metrics = Metrics::new();
-    let dead_letter_policy = DeadLetterPolicy { refusals_max: 3, retention: HOUR * 7, endpoint: "e".into(), event: "msg.notify".into() };
+    let dead_letter_policy =
+        DeadLetterPolicy { refusals_max: 3, retention: HOUR * 7, endpoint: "e".into(), event: "msg.notify".into() };
     ConsumerConfig {
         batch_limits: BatchLimits { messages_max, bytes_max: 1 << 20, linger: Duration::from_millis(500) },
         dead_letter_policy,
@@ -264,9 +275,9 @@ impl Fixture {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(HOUR, wait)
-            .await
-            .unwrap_or_else(|_| unreachable!("{:?} {:?}", self.consumer.accepted_ids(), self.journal.dead_letters.lock()));
+        timeout(HOUR, wait).await.unwrap_or_else(|_| {
+            unreachable!("{:?} {:?}", self.consumer.accepted_ids(), self.journal.dead_letters.lock())
+        });
     }
 
     async fn shutdown(self) -> (Arc<MemoryJournal>, Arc<FakeConsumer>) {

@@ -8,7 +8,8 @@ use clap::Parser;
 
 use crate::exit::Exit;
 
-/// Options of a daemon. None is needed under the supervisor, which passes all settings in the environment and in descriptors.
+/// Options of a daemon. None is needed under the supervisor, which passes all settings in the environment and in
+/// descriptors.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct Args {
     /// Configuration file (without a supervisor).
@@ -35,7 +36,8 @@ pub struct Args {
 }
 
 /// Parses the command line of this process and calls `main` with it.
-/// A wrong command line exits with [`Exit::Usage`], so that the daemon is not restarted. Clap's own exit code would be treated as a crash.
+/// A wrong command line exits with [`Exit::Usage`], so that the daemon is not restarted. Clap's own exit code would be
+/// treated as a crash.
 pub fn with_cli<C: Parser>(main: impl FnOnce(C) -> ExitCode) -> ExitCode {
     match parse_args(std::env::args_os()) {
         Ok(cli) => main(cli),
@@ -65,8 +67,12 @@ mod tests {
 
     #[test]
     fn invalid_command_line_is_a_usage_error() {
-        let parse = |arg: &str| parse_args::<Cli>(["wk-x", arg].map(OsString::from).into_iter()).map(|cli| cli.args.slot);
+        let parse =
+            |arg: &str| parse_args::<Cli>(["wk-x", arg].map(OsString::from).into_iter()).map(|cli| cli.args.slot);
         assert_eq!([parse("--nonsense"), parse("word"), parse("--slot=x")], [Err(Exit::Usage); 3]);
-        assert_eq!([parse("--help"), parse("--version"), parse("--slot=3")], [Err(Exit::Success), Err(Exit::Success), Ok(3)]);
+        assert_eq!(
+            [parse("--help"), parse("--version"), parse("--slot=3")],
+            [Err(Exit::Success), Err(Exit::Success), Ok(3)]
+        );
     }
 }

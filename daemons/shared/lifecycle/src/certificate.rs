@@ -18,7 +18,11 @@ impl Context {
         let (context, stop) = (self.clone(), self.shutdown_token());
         self.tasks().spawn(async move {
             let report = |problem: Option<&CertProblem>| {
-                context.set_component_status(component, problem.is_none_or(|n| n.is_serving), problem.map(ToString::to_string))
+                context.set_component_status(
+                    component,
+                    problem.is_none_or(|n| n.is_serving),
+                    problem.map(ToString::to_string),
+                )
             };
             stop.run_until_cancelled(watched.watch(unix_s, report)).await
         });

@@ -84,7 +84,8 @@ pub(crate) struct Inner {
     mechanism: OnceLock<Mechanism>,
     /// Set when a worker is asked to stop. It continues to work until other workers have taken over its buckets.
     pub(crate) leaving: CancellationToken,
-    /// True while this process is connected to the cluster daemon that hosts the node table. Only used without a supervisor.
+    /// True while this process is connected to the cluster daemon that hosts the node table. Only used without a
+    /// supervisor.
     pub(crate) is_connected_to_host: AtomicBool,
     shutdown: CancellationToken,
     /// Start of the drain.
@@ -207,8 +208,8 @@ impl Context {
         self.inner.last_exit
     }
 
-    /// Takes an inherited descriptor, for example the listener `tcp` or `ws`. `None`: it does not exist or was taken before. Convert it by
-    /// `std::net::TcpListener::from(fd)`.
+    /// Takes an inherited descriptor, for example the listener `tcp` or `ws`. `None`: it does not exist or was taken
+    /// before. Convert it by `std::net::TcpListener::from(fd)`.
     #[must_use]
     pub fn take_listener(&self, name: &str) -> Option<OwnedFd> {
         self.inner.launch.lock().fds.take(name)
@@ -248,11 +249,15 @@ impl Context {
     ) -> Result<(), ServeError> {
         let missing = || ServeError::Listener(std::io::Error::other("the descriptor link was not passed or is taken"));
         let listener = self.take_link_listener().ok_or_else(missing)?;
-        let options = ServeOptions { identity: Some(self.inner.identity.clone()), raw_handlers: raw_handlers.into_iter().collect() };
+        let options = ServeOptions {
+            identity: Some(self.inner.identity.clone()),
+            raw_handlers: raw_handlers.into_iter().collect(),
+        };
         wk_rpc::serve(listener, routes, options, shutdown).await
     }
 
-    /// Watches the node table. The first call starts the watch, which all callers share. Must be called inside the runtime.
+    /// Watches the node table. The first call starts the watch, which all callers share. Must be called inside the
+    /// runtime.
     #[must_use]
     pub fn table(&self) -> TableWatch {
         let start = || {
@@ -280,13 +285,15 @@ impl Context {
         Component::new(Arc::clone(&self.inner.health), name)
     }
 
-    /// Sets a message for operators about a part of a ready daemon, shown by `wkctl status`. `is_serving` tells whether the part works.
+    /// Sets a message for operators about a part of a ready daemon, shown by `wkctl status`. `is_serving` tells whether
+    /// the part works.
     pub fn set_component_status(&self, component: &str, is_serving: bool, text: Option<String>) {
         self.inner.health.set_component_status(component, is_serving, text);
         self.publish_status();
     }
 
-    /// Sets the function that reads external files again when an operator asks for it. Only the first call has an effect.
+    /// Sets the function that reads external files again when an operator asks for it. Only the first call has an
+    /// effect.
     pub fn set_reload_hook(&self, hook: impl Fn() + Send + Sync + 'static) {
         drop(self.inner.reload_hook.set(Box::new(hook)));
     }
@@ -305,7 +312,8 @@ impl Context {
         self.inner.activate.wait_requested().await;
     }
 
-    /// Completes when all required daemons are Ready and clients are admitted. Without a supervisor it completes at once.
+    /// Completes when all required daemons are Ready and clients are admitted. Without a supervisor it completes at
+    /// once.
     ///
     /// # Cancel safety
     /// Cancelling loses nothing.
@@ -333,13 +341,14 @@ impl Context {
         self.inner.quiesce.is_requested()
     }
 
-    /// Sets the function that counts the items in flight. It is called for each `InFlight` request, so it must be fast. Only the first call has an
-    /// effect.
+    /// Sets the function that counts the items in flight. It is called for each `InFlight` request, so it must be fast.
+    /// Only the first call has an effect.
     pub fn set_in_flight_source(&self, source: impl Fn() -> InFlight + Send + Sync + 'static) {
         drop(self.inner.in_flight_source.set(Box::new(source)));
     }
 
-    /// Sets the mechanism that `wkctl status` shows. Call this before the activation is done. Only the first call has an effect.
+    /// Sets the mechanism that `wkctl status` shows. Call this before the activation is done. Only the first call has
+    /// an effect.
     pub fn set_mechanism(&self, mechanism: Mechanism) {
         drop(self.inner.mechanism.set(mechanism));
     }
@@ -348,7 +357,8 @@ impl Context {
         let Mechanism { name, fallback_reason } = self.inner.mechanism.get().cloned().unwrap_or_default();
         let (reexec_number, reexec_result) = self.inner.last_reexec.lock().clone();
         let supports_reexec = self.inner.reexec_state.named_fds.lock().is_some();
-        let fixed_settings = if supports_reexec { fixed_settings(self.config(), self.instance().daemon) } else { Vec::new() };
+        let fixed_settings =
+            if supports_reexec { fixed_settings(self.config(), self.instance().daemon) } else { Vec::new() };
         ActivateReply {
             means: name,
             means_why: fallback_reason,
@@ -359,9 +369,13 @@ impl Context {
         }
     }
 
-    /// Sets a liveness check for a daemon that works on its own threads. The future from `source` must complete only when all threads have answered.
-    /// `wk.live` and the keep-alives to systemd wait for it. Only the first call has an effect.
-    pub fn set_liveness_check<F: Future<Output = ()> + Send + 'static>(&self, source: impl Fn() -> F + Send + Sync + 'static) {
+    /// Sets a liveness check for a daemon that works on its own threads. The future from `source` must complete only
+    /// when all threads have answered. `wk.live` and the keep-alives to systemd wait for it. Only the first call has an
+    /// effect.
+    pub fn set_liveness_check<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        source: impl Fn() -> F + Send + Sync + 'static,
+    ) {
         self.inner.health.set_liveness_check(Box::new(move || Box::pin(source())));
     }
 
@@ -370,7 +384,8 @@ impl Context {
         self.inner.in_flight_source.get().map(|count| count()).unwrap_or_default()
     }
 
-    /// Task tracker of this process. Tasks that are spawned through it are joined after the service function has returned.
+    /// Task tracker of this process. Tasks that are spawned through it are joined after the service function has
+    /// returned.
     pub fn tasks(&self) -> &TaskTracker {
         &self.inner.tasks
     }
@@ -428,7 +443,8 @@ mod tests {
         context.set_in_flight_source(|| InFlight { unsettled: 3, ..InFlight::default() });
         assert_eq!(context.in_flight().unsettled, 3);
         context.component("wk.api.http").set_serving();
-        let components = || context.inner.health.components().into_iter().map(|c| (c.name, c.serving, c.why)).collect::<Vec<_>>();
+        let components =
+            || context.inner.health.components().into_iter().map(|c| (c.name, c.serving, c.why)).collect::<Vec<_>>();
         assert_eq!(components(), [("wk.api.http".to_owned(), true, String::new())]);
         context.set_problem("wk.api.http", Some("a disk is full".into()));
         assert_eq!(components(), [("wk.api.http".to_owned(), false, "a disk is full".to_owned())]);

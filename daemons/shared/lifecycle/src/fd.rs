@@ -63,8 +63,9 @@ pub struct NamedFds {
 }
 
 impl NamedFds {
-    /// Takes over the inherited descriptors from number 3 on, as `count` and `names` (separated by colons) describe them. Sets close-on-exec on them,
-    /// and closes every other inherited descriptor above 2. Call this once, before anything opens a descriptor and before a second thread exists.
+    /// Takes over the inherited descriptors from number 3 on, as `count` and `names` (separated by colons) describe
+    /// them. Sets close-on-exec on them, and closes every other inherited descriptor above 2. Call this once, before
+    /// anything opens a descriptor and before a second thread exists.
     ///
     /// # Errors
     /// [`FdError`]. Then no descriptor is taken.
@@ -74,7 +75,8 @@ impl NamedFds {
         Ok(named)
     }
 
-    /// Like [`NamedFds::inherit`], but keeps every other inherited descriptor open, so that the caller can take or close it.
+    /// Like [`NamedFds::inherit`], but keeps every other inherited descriptor open, so that the caller can take or
+    /// close it.
     ///
     /// # Errors
     /// Those of [`NamedFds::inherit`].
@@ -141,8 +143,9 @@ impl NamedFds {
     }
 }
 
-/// Inherited descriptors that have no name in the launch contract. They are recognised by their missing close-on-exec flag, which all other
-/// descriptors have. This avoids passing a list, whose cost would grow with the number of clients.
+/// Inherited descriptors that have no name in the launch contract. They are recognised by their missing close-on-exec
+/// flag, which all other descriptors have. This avoids passing a list, whose cost would grow with the number of
+/// clients.
 #[derive(Debug)]
 pub struct UnnamedFds(());
 
@@ -156,8 +159,8 @@ impl UnnamedFds {
         if !self.contains(fd) || set_cloexec(fd).is_err() {
             return None;
         }
-        // SAFETY: the number is open and had no close-on-exec flag, unlike all descriptors that this program has opened or taken. So it has no owner.
-        // Now it has the flag, so no second owner can be created.
+        // SAFETY: the number is open and had no close-on-exec flag, unlike all descriptors that this program has opened
+        // or taken. So it has no owner. Now it has the flag, so no second owner can be created.
         Some(unsafe { OwnedFd::from_raw_fd(fd) })
     }
 
@@ -253,7 +256,8 @@ mod tests {
             let mut file = File::from(fd);
             file.write_all(b"hello").unwrap();
             if seal {
-                fcntl_add_seals(&file, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL).unwrap();
+                fcntl_add_seals(&file, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)
+                    .unwrap();
             }
             OwnedFd::from(file)
         };

@@ -48,7 +48,12 @@ impl HealthRegistry {
     pub(crate) fn new(components: &[&str]) -> Self {
         let common = [OVERALL, READY, LIVE, DRAIN];
         let states = common.iter().chain(components).map(|n| ((*n).to_owned(), watch::channel(*n == LIVE).0)).collect();
-        Self { states, liveness_check: OnceLock::new(), messages: Mutex::default(), waiting_for: watch::Sender::default() }
+        Self {
+            states,
+            liveness_check: OnceLock::new(),
+            messages: Mutex::default(),
+            waiting_for: watch::Sender::default(),
+        }
     }
 
     /// Adds a check to [`LIVE`]. Only the first call has an effect.
@@ -56,7 +61,8 @@ impl HealthRegistry {
         drop(self.liveness_check.set(check));
     }
 
-    /// Completes when all threads of the daemon have answered, so never while one hangs. Without a liveness check it completes at once.
+    /// Completes when all threads of the daemon have answered, so never while one hangs. Without a liveness check it
+    /// completes at once.
     pub(crate) async fn wait_alive(&self) {
         if let Some(check) = self.liveness_check.get() {
             check().await;
@@ -65,7 +71,10 @@ impl HealthRegistry {
 
     /// Sets the state of a name. Returns true if it has changed; only then watchers are notified.
     pub(crate) fn set(&self, name: &str, serving: bool) -> bool {
-        let changed = self.states.get(name).is_some_and(|state| state.send_if_modified(|s| std::mem::replace(s, serving) != serving));
+        let changed = self
+            .states
+            .get(name)
+            .is_some_and(|state| state.send_if_modified(|s| std::mem::replace(s, serving) != serving));
         if name == READY {
             self.set(OVERALL, serving);
         }
@@ -120,7 +129,12 @@ impl HealthRegistry {
     /// Waits until the condition differs from `known`, and returns it.
     pub(crate) async fn waiting_for(&self, known: &str) -> String {
         // The sender belongs to this registry, so waiting cannot fail.
-        self.waiting_for.subscribe().wait_for(|reason| reason != known).await.map(|reason| reason.clone()).unwrap_or_default()
+        self.waiting_for
+            .subscribe()
+            .wait_for(|reason| reason != known)
+            .await
+            .map(|reason| reason.clone())
+            .unwrap_or_default()
     }
 
     /// Watches the readiness.
@@ -172,7 +186,8 @@ fn to_response(serving: bool) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
-/// Reply to a watch of an unknown name. The call stays open, as the health protocol requires, although no name is added later.
+/// Reply to a watch of an unknown name. The call stays open, as the health protocol requires, although no name is added
+/// later.
 fn unknown_service_stream() -> impl Stream<Item = Result<HealthCheckResponse, Status>> {
     let response = HealthCheckResponse { status: ServingStatus::ServiceUnknown.into() };
     stream::once(async move { Ok(response) }).chain(stream::pending())
@@ -181,7 +196,8 @@ fn unknown_service_stream() -> impl Stream<Item = Result<HealthCheckResponse, St
 #[tonic::async_trait]
 impl Health for HealthService {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
-        let state = self.0.subscribe(&request.get_ref().service).ok_or_else(|| Status::not_found("unknown health name"))?;
+        let state =
+            self.0.subscribe(&request.get_ref().service).ok_or_else(|| Status::not_found("unknown health name"))?;
         if request.get_ref().service == LIVE {
             self.0.wait_alive().await;
         }

@@ -48,7 +48,8 @@ impl HookState {
     }
 }
 
-/// Handler of one kind of request. The supervisor gets its response when every handler has called [`Hook::done`] or was dropped.
+/// Handler of one kind of request. The supervisor gets its response when every handler has called [`Hook::done`] or was
+/// dropped.
 #[derive(Debug)]
 pub struct Hook {
     hook: Arc<HookState>,
@@ -61,8 +62,8 @@ impl Hook {
         Self { hook, done: false }
     }
 
-    /// Waits for the request and returns its deadline, if it has one. Returns at once if the request was made before. Never returns after
-    /// [`Hook::done`].
+    /// Waits for the request and returns its deadline, if it has one. Returns at once if the request was made before.
+    /// Never returns after [`Hook::done`].
     ///
     /// # Cancel safety
     /// Cancelling loses nothing: use it freely in `select!`.

@@ -1,7 +1,9 @@
-//! Records how the previous run of this instance ended. If it was killed from outside, the item that it was handling is not to blame.
+//! Records how the previous run of this instance ended. If it was killed from outside, the item that it was handling is
+//! not to blame.
 //!
-//! The supervisor passes this in `WK_LAST_END=killed`. Systemd gives this information only to an `ExecStopPost=` command.
-//! That command runs the daemon's program with `--ended`, which writes a marker into the runtime folder. The next run reads and removes the marker.
+//! The supervisor passes this in `WK_LAST_END=killed`. Systemd gives this information only to an `ExecStopPost=`
+//! command. That command runs the daemon's program with `--ended`, which writes a marker into the runtime folder. The
+//! next run reads and removes the marker.
 
 use std::fs;
 use std::io;
@@ -28,8 +30,9 @@ impl LastExit {
         if env.get("WK_LAST_END") == Some(KILLED) { Self::Killed } else { Self::NotKilled }
     }
 
-    /// Reads the variables of systemd. A kill by the `watchdog` does not count as a kill from outside, because the process hung.
-    /// A crash is recognised by its core dump or signal. Source: systemd.exec(5), `$SERVICE_RESULT`, `$EXIT_CODE`, `$EXIT_STATUS`.
+    /// Reads the variables of systemd. A kill by the `watchdog` does not count as a kill from outside, because the
+    /// process hung. A crash is recognised by its core dump or signal. Source: systemd.exec(5), `$SERVICE_RESULT`,
+    /// `$EXIT_CODE`, `$EXIT_STATUS`.
     fn from_systemd_env(env: &Env) -> Self {
         let var = |name| env.get(name).unwrap_or_default();
         match (var("SERVICE_RESULT"), var("EXIT_CODE"), var("EXIT_STATUS")) {
@@ -55,7 +58,8 @@ impl LastExit {
     pub(crate) fn take(runtime_dir: &Path, instance: InstanceName) -> Self {
         let path = marker_path(runtime_dir, instance);
         let content = fs::read_to_string(&path).unwrap_or_default();
-        // Ignore a marker that cannot be removed. Otherwise every later run would also believe that its predecessor was killed.
+        // Ignore a marker that cannot be removed. Otherwise every later run would also believe that its predecessor was
+        // killed.
         if content == KILLED && remove_if_exists(&path).is_ok() { Self::Killed } else { Self::NotKilled }
     }
 }
@@ -81,7 +85,9 @@ mod tests {
 
     #[test]
     fn only_external_kill_counts_as_killed() {
-        for (result, code, status) in [("signal", "killed", "KILL"), ("oom-kill", "killed", "KILL"), ("timeout", "killed", "KILL")] {
+        for (result, code, status) in
+            [("signal", "killed", "KILL"), ("oom-kill", "killed", "KILL"), ("timeout", "killed", "KILL")]
+        {
             assert_eq!(LastExit::from_systemd_env(&env(result, code, status)), LastExit::Killed, "{result}");
         }
         for (result, code, status) in [
@@ -93,7 +99,11 @@ mod tests {
             ("watchdog", "killed", "KILL"),
             ("watchdog", "dumped", "ABRT"),
         ] {
-            assert_eq!(LastExit::from_systemd_env(&env(result, code, status)), LastExit::NotKilled, "{result} {code} {status}");
+            assert_eq!(
+                LastExit::from_systemd_env(&env(result, code, status)),
+                LastExit::NotKilled,
+                "{result} {code} {status}"
+            );
         }
     }
 

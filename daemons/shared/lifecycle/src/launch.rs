@@ -36,7 +36,8 @@ pub fn stop_timeout(config: &Config, daemon: Daemon) -> Duration {
 /// Default time that the cluster daemon gets at shutdown to write its store. The supervisor uses the same value.
 pub const HARD_STOP_DEFAULT: Duration = Duration::from_secs(300);
 
-/// Returns the time between SIGTERM and the end of a daemon that writes its remaining data ([`crate::Context::set_flushing`]).
+/// Returns the time between SIGTERM and the end of a daemon that writes its remaining data
+/// ([`crate::Context::set_flushing`]).
 pub fn hard_stop_timeout(config: &Config, daemon: Daemon) -> Duration {
     let soft_timeout = stop_timeout(config, daemon);
     let default = if daemon == Daemon::Cluster { HARD_STOP_DEFAULT } else { soft_timeout };
@@ -142,7 +143,8 @@ impl Launch {
         format!("{}/{}/{:016x}", self.instance, self.generation, self.incarnation)
     }
 
-    /// Creates a launch with its own sockets inside `dir`, for tests and for a start without a supervisor. `dir` must exist.
+    /// Creates a launch with its own sockets inside `dir`, for tests and for a start without a supervisor. `dir` must
+    /// exist.
     ///
     /// # Errors
     /// [`LaunchError::Socket`] when a socket cannot be created.
@@ -153,7 +155,8 @@ impl Launch {
             create_private_dir(path.parent().unwrap_or(dir))?;
             // A previous run may have left the socket file.
             drop(fs::remove_file(&path));
-            let listener = UnixListener::bind(&path).map_err(|source| LaunchError::Socket { action: "bind", path, source })?;
+            let listener =
+                UnixListener::bind(&path).map_err(|source| LaunchError::Socket { action: "bind", path, source })?;
             fds.insert(name, listener);
         }
         Ok(Self {
@@ -179,16 +182,21 @@ impl Launch {
     }
 
     fn from_supervisor(daemon: Daemon, text: &str, env: &Env) -> Result<Self, LaunchError> {
-        let (instance, generation, incarnation) = parse_instance(text).ok_or_else(|| LaunchError::BadInstance(text.to_owned()))?;
+        let (instance, generation, incarnation) =
+            parse_instance(text).ok_or_else(|| LaunchError::BadInstance(text.to_owned()))?;
         if instance.daemon != daemon {
             return Err(LaunchError::WrongDaemon { instance, daemon });
         }
         let var = |name| env.get(name).ok_or(LaunchError::Missing(name));
         let (mut fds, unnamed) = NamedFds::inherit_all(var("WK_LISTEN_FDS")?, var("WK_LISTEN_FDNAMES")?)?;
         let handover = Handover::from_env(env, unnamed);
-        // Work with copies and keep the inherited descriptors, because the next program of a reexec expects them at the same numbers.
-        let original_fds =
-            if daemon == Daemon::Gateway { fds.try_clone().ok().map(|copies| std::mem::replace(&mut fds, copies)) } else { None };
+        // Work with copies and keep the inherited descriptors, because the next program of a reexec expects them at the
+        // same numbers.
+        let original_fds = if daemon == Daemon::Gateway {
+            fds.try_clone().ok().map(|copies| std::mem::replace(&mut fds, copies))
+        } else {
+            None
+        };
         let reexec_state = ReexecState::with_rollback(original_fds, handover);
         let config = fds.take("config").ok_or(LaunchError::Missing("descriptor config"))?;
         let config = Config::from_json(&read_sealed(config, "config")?)?;
@@ -226,7 +234,8 @@ impl Launch {
         let mut launch = Self::in_dir(InstanceName { daemon, slot: args.slot }, Arc::new(loaded.config), &dir)?;
         launch.is_systemd_native = true;
         launch.last_exit = LastExit::take(&dir, launch.instance);
-        launch.warnings = loaded.ignored_values.iter().map(Problem::to_ignored_warning).chain(loaded.warnings).collect();
+        launch.warnings =
+            loaded.ignored_values.iter().map(Problem::to_ignored_warning).chain(loaded.warnings).collect();
         launch.take_public_listeners(passed_fds)?;
         Ok(launch)
     }
@@ -235,22 +244,33 @@ impl Launch {
     fn take_public_listeners(&mut self, mut passed_fds: NamedFds) -> Result<(), LaunchError> {
         let config = Arc::clone(&self.config);
         let listeners = match self.instance.daemon {
-            Daemon::Gateway => {
-                [("tcp", Some(config.addr)), ("ws", Some(config.ws_addr)), ("wss", config.wss_addr), ("tls", config.tls_addr)].to_vec()
-            }
+            Daemon::Gateway => [
+                ("tcp", Some(config.addr)),
+                ("ws", Some(config.ws_addr)),
+                ("wss", config.wss_addr),
+                ("tls", config.tls_addr),
+            ]
+            .to_vec(),
             Daemon::Api => {
                 let manager = config.manager.on.then_some(config.manager.addr);
                 let clients = config.clients_addr();
-                vec![("http", Some(config.http_addr)), ("manager", manager), ("https", config.https_addr), ("clients", clients)]
+                vec![
+                    ("http", Some(config.http_addr)),
+                    ("manager", manager),
+                    ("https", config.https_addr),
+                    ("clients", clients),
+                ]
             }
             _ => Vec::new(),
         };
         for (name, addr) in listeners {
-            let fd: Option<OwnedFd> = match (take_passed_listener(&mut passed_fds, name, addr.map(|a| a.port())), addr) {
+            let fd: Option<OwnedFd> = match (take_passed_listener(&mut passed_fds, name, addr.map(|a| a.port())), addr)
+            {
                 (Some(fd), _) => Some(fd),
                 (None, None) => None,
                 (None, Some(addr)) => {
-                    let to_error = |source| LaunchError::Socket { action: "listen on", path: addr.to_string().into(), source };
+                    let to_error =
+                        |source| LaunchError::Socket { action: "listen on", path: addr.to_string().into(), source };
                     Some(TcpListener::bind(addr.0).map_err(to_error)?.into())
                 }
             };
@@ -259,8 +279,9 @@ impl Launch {
             }
         }
         let unused = passed_fds.raw_fds().into_iter().map(|(name, _)| name);
-        self.warnings
-            .extend(unused.map(|name| format!("systemd passed a descriptor {name:?} that no key of the configuration names; closed")));
+        self.warnings.extend(unused.map(|name| {
+            format!("systemd passed a descriptor {name:?} that no key of the configuration names; closed")
+        }));
         Ok(())
     }
 }
@@ -282,7 +303,9 @@ fn load_config_and_dir(args: &Args, env: &Env) -> Result<(LoadedConfig, PathBuf)
     let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
     let loaded_config = wk_config::load_file(args.config.as_deref(), args.ignore_missing_config, &inputs)?;
     let uid = Uid::effective().as_raw();
-    let is_usable = |base: &Path| fs::create_dir_all(base).is_ok() && nix::unistd::access(base, nix::unistd::AccessFlags::W_OK).is_ok();
+    let is_usable = |base: &Path| {
+        fs::create_dir_all(base).is_ok() && nix::unistd::access(base, nix::unistd::AccessFlags::W_OK).is_ok()
+    };
     let dir = match &args.runtime {
         Some(dir) => dir.clone(),
         None => wk_config::runtime_dir(&loaded_config.config, env, uid, is_usable)?,
@@ -290,7 +313,8 @@ fn load_config_and_dir(args: &Args, env: &Env) -> Result<(LoadedConfig, PathBuf)
     Ok((loaded_config, dir))
 }
 
-/// Takes the descriptor with this name, or else the listener on this port. A socket unit has one name for all its listeners.
+/// Takes the descriptor with this name, or else the listener on this port. A socket unit has one name for all its
+/// listeners.
 fn take_passed_listener(passed_fds: &mut NamedFds, name: &str, port: Option<u16>) -> Option<OwnedFd> {
     let name = match (passed_fds.contains(name), port) {
         (true, _) => name.to_owned(),
@@ -324,7 +348,8 @@ fn parse_instance(text: &str) -> Option<(InstanceName, u64, Incarnation)> {
     parts.next().is_none().then_some((name, generation.parse().ok()?, incarnation))
 }
 
-/// Parses `WK_SLOTS`: a list of slots (`0,1,2`), or their number (`3`: 0 to 2). The slot of this process is always included.
+/// Parses `WK_SLOTS`: a list of slots (`0,1,2`), or their number (`3`: 0 to 2). The slot of this process is always
+/// included.
 fn parse_slots(text: &str, own_slot: u16) -> Vec<u16> {
     let mut slots: Vec<u16> = match text.parse::<u16>() {
         Ok(count) => (0..count).collect(),
@@ -351,7 +376,15 @@ mod tests {
     fn parses_instance_variable() {
         let (name, generation, nonce) = parse_instance("worker.user@3/7/00000000000000ff").unwrap();
         assert_eq!((name.to_string().as_str(), generation, nonce), ("worker.user@3", 7, 255));
-        for bad in ["", "worker.user/1/ff", "worker.user@0/1", "worker.user@0/1/0", "x@0/1/1", "gateway@0/1/1/1", "gateway@0/x/1"] {
+        for bad in [
+            "",
+            "worker.user/1/ff",
+            "worker.user@0/1",
+            "worker.user@0/1/0",
+            "x@0/1/1",
+            "gateway@0/1/1/1",
+            "gateway@0/x/1",
+        ] {
             assert!(parse_instance(bad).is_none(), "{bad}");
         }
     }

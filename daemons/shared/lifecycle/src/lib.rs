@@ -1,11 +1,12 @@
 //! Lifecycle of a daemon process: passed descriptors, readiness, drain, exit codes.
 //!
-//! The `main` function of a daemon only calls [`with_cli`] with [`run()`]. Order: arguments and environment → descriptors and configuration
-//! ([`Launch`]) → logs → panic hook → current-thread runtime → health, lifecycle and admin services on the socket `health` → the daemon's own service
-//! function with a [`Context`] → SIGTERM cancels the shutdown token → the function drains and returns → exit code.
+//! The `main` function of a daemon only calls [`with_cli`] with [`run()`]. Order: arguments and environment →
+//! descriptors and configuration ([`Launch`]) → logs → panic hook → current-thread runtime → health, lifecycle and
+//! admin services on the socket `health` → the daemon's own service function with a [`Context`] → SIGTERM cancels the
+//! shutdown token → the function drains and returns → exit code.
 //!
-//! Invariants: every health name exists before the first request is served. Readiness is reported once, and ends when the drain begins. Descriptors
-//! outside the launch contract are closed. Only this crate decides exit codes.
+//! Invariants: every health name exists before the first request is served. Readiness is reported once, and ends when
+//! the drain begins. Descriptors outside the launch contract are closed. Only this crate decides exit codes.
 //!
 //! Not included: restarts (the supervisor does them), and running in the background as a classic daemon.
 

@@ -1,5 +1,6 @@
 //! Membership in a node whose daemons are started by systemd. There the cluster daemon is the *host* of the node table.
-//! This process reports its name and state to the host. Changes of its own row replace the supervisor's `Activate` and `Admit` requests.
+//! This process reports its name and state to the host. Changes of its own row replace the supervisor's `Activate` and
+//! `Admit` requests.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
@@ -95,10 +96,12 @@ impl Membership {
                 table = self.tables.message() => match table {
                     Ok(Some(table)) => row_handler.apply(&table, &self.report),
                     result => {
-                        tracing::info!(error = result.err().map(|e| e.message().to_owned()), "host of the node table is gone");
+                        tracing::info!(error = result.err().map(|e| e.message().to_owned()),
+                            "host of the node table is gone");
                         is_connected.store(false, Ordering::Relaxed);
                         if leaving.is_cancelled() {
-                            // Without a host, the buckets of this worker cannot be moved in advance. Other workers get them after it exits.
+                            // Without a host, the buckets of this worker cannot be moved in advance. Other workers get
+                            // them after it exits.
                             context.begin_drain();
                         }
                         let current_report = || pb::JoinReport {
@@ -114,7 +117,8 @@ impl Membership {
                 // The sender lives as long as the context.
                 Ok(()) = serving.changed() => {
                     let serving = *serving.borrow_and_update();
-                    self.send_report(pb::JoinReport { serving, draining: shutdown.is_cancelled(), ..self.report.clone() }).await;
+                    self.send_report(pb::JoinReport { serving, draining: shutdown.is_cancelled(),
+                        ..self.report.clone() }).await;
                 }
                 () = leaving.cancelled(), if !self.report.leaving => {
                     context.notifier().status("leaving: others take over what it owns");

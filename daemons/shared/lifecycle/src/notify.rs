@@ -51,8 +51,8 @@ impl Notifier {
         self.send_lossy("STOPPING=1\n");
     }
 
-    /// Sends keep-alives while the daemon passes its liveness check, three times per watchdog interval of systemd. Never returns.
-    /// If the watchdog is off, nothing is sent.
+    /// Sends keep-alives while the daemon passes its liveness check, three times per watchdog interval of systemd.
+    /// Never returns. If the watchdog is off, nothing is sent.
     pub(crate) async fn watchdog(self, health: Arc<HealthRegistry>) {
         let Some(interval) = sd_notify::watchdog_enabled().filter(|d| self.enabled && *d > Duration::ZERO) else {
             return std::future::pending().await;
@@ -65,7 +65,8 @@ impl Notifier {
         }
     }
 
-    /// Sends a message that may be lost: a status line, or a keep-alive that is repeated. It does not wait for a busy reader.
+    /// Sends a message that may be lost: a status line, or a keep-alive that is repeated. It does not wait for a busy
+    /// reader.
     fn send_lossy(&self, text: &str) {
         let Some(socket) = &self.socket else { return };
         let result = UnixDatagram::unbound().and_then(|sender| {
@@ -118,6 +119,7 @@ mod tests {
         let length = systemd.recv(&mut buffer).unwrap();
         assert_eq!(buffer.get(..length), Some(b"STATUS=ready\n".as_slice()));
         assert!(parse_socket_addr("@abstract").is_ok());
-        Notifier::new(&Env::from_pairs([("NOTIFY_SOCKET", path.to_str().unwrap())]), true).status("below the supervisor");
+        Notifier::new(&Env::from_pairs([("NOTIFY_SOCKET", path.to_str().unwrap())]), true)
+            .status("below the supervisor");
     }
 }

@@ -13,8 +13,8 @@ type FatalHook = Box<dyn Fn(&str) + Send + Sync>;
 
 static FATAL_HOOK: OnceLock<FatalHook> = OnceLock::new();
 
-/// Sets the function that runs before a panic or another failure ends the process. It gets the text of the failure. Only the first call has an
-/// effect.
+/// Sets the function that runs before a panic or another failure ends the process. It gets the text of the failure.
+/// Only the first call has an effect.
 pub(crate) fn set_fatal_hook(hook: impl Fn(&str) + Send + Sync + 'static) {
     drop(FATAL_HOOK.set(Box::new(hook)));
 }
@@ -31,7 +31,8 @@ pub(crate) fn run_fatal_hook(reason: &str) {
 #[error("panicked")]
 pub struct Panicked;
 
-/// Installs a panic hook that logs and aborts the process, except inside [`catch_panic`]. A restart is safer than a process with a dead part.
+/// Installs a panic hook that logs and aborts the process, except inside [`catch_panic`]. A restart is safer than a
+/// process with a dead part.
 pub(crate) fn install_hook() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
@@ -39,8 +40,11 @@ pub(crate) fn install_hook() {
         let thread = std::thread::current();
         let location = info.location().map(ToString::to_string).unwrap_or_default();
         let payload = info.payload();
-        let text =
-            payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(String::as_str)).unwrap_or("no text");
+        let text = payload
+            .downcast_ref::<&str>()
+            .copied()
+            .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
+            .unwrap_or("no text");
         tracing::error!(thread = thread.name().unwrap_or("?"), location, text, guarded, "panic");
         if !guarded {
             default_hook(info);
@@ -50,8 +54,8 @@ pub(crate) fn install_hook() {
     }));
 }
 
-/// Runs `work` on this thread, so that a panic ends only `work`. The gateway uses it for connections. After a panic the caller must discard
-/// everything that `work` may have left incomplete.
+/// Runs `work` on this thread, so that a panic ends only `work`. The gateway uses it for connections. After a panic the
+/// caller must discard everything that `work` may have left incomplete.
 ///
 /// # Errors
 /// [`Panicked`] when `work` panicked.
@@ -69,7 +73,10 @@ mod tests {
     #[test]
     fn catch_panic_nests_and_resets_its_flag() {
         assert_eq!(catch_panic(|| 7), Ok(7));
-        assert_eq!(catch_panic(|| catch_panic(|| std::panic::resume_unwind(Box::new("x")))), Ok(Err::<(), _>(Panicked)));
+        assert_eq!(
+            catch_panic(|| catch_panic(|| std::panic::resume_unwind(Box::new("x")))),
+            Ok(Err::<(), _>(Panicked))
+        );
         assert!(!GUARDED.get());
     }
 }

@@ -1,8 +1,9 @@
 //! Replaces the program of this process by exec. Process id and sockets stay, so clients stay connected.
 //!
-//! The new program first passes a trial run. Then the daemon writes its state into a memfd and executes the new program. The new program reads the
-//! state ([`Handover`]) and reports when it is serving ([`Context::complete_reexec`]). If it fails, panics or takes too long before that, the reexec is
-//! rolled back: the previous program is executed again with the same state ([`ReexecState`]).
+//! The new program first passes a trial run. Then the daemon writes its state into a memfd and executes the new
+//! program. The new program reads the state ([`Handover`]) and reports when it is serving
+//! ([`Context::complete_reexec`]). If it fails, panics or takes too long before that, the reexec is rolled back: the
+//! previous program is executed again with the same state ([`ReexecState`]).
 
 mod command;
 mod exec;
@@ -66,7 +67,8 @@ struct Rollback {
 }
 
 impl Handover {
-    /// Finds the descriptors that the environment names. `None`: there was no reexec, or its data cannot be used and are closed.
+    /// Finds the descriptors that the environment names. `None`: there was no reexec, or its data cannot be used and
+    /// are closed.
     pub fn from_env(env: &Env, mut fds: UnnamedFds) -> Option<Self> {
         let Some((reexec_number, state, rollback)) = Self::parse_env(env, &mut fds) else {
             fds.close();
@@ -87,7 +89,13 @@ impl Handover {
         let parent_death_signal = parent_process_death_signal().unwrap_or_default();
         let rollback = take_fd().zip(take_fd()).map(|(program, config)| {
             let (timeout_guard, timeout_rx) = sync_channel(0);
-            Rollback { program, config, parent_death_signal, _timeout_guard: timeout_guard, timeout_rx: Some(timeout_rx) }
+            Rollback {
+                program,
+                config,
+                parent_death_signal,
+                _timeout_guard: timeout_guard,
+                timeout_rx: Some(timeout_rx),
+            }
         });
         Some((reexec_number, state, rollback))
     }
@@ -119,12 +127,18 @@ fn set_process_name() {
     }
 }
 
-/// Replaces this program by `program`, which gets `state`. The descriptors in `named_fds` stay open, and so do all without close-on-exec.
-/// Returns only when the exec fails; then nothing has changed.
+/// Replaces this program by `program`, which gets `state`. The descriptors in `named_fds` stay open, and so do all
+/// without close-on-exec. Returns only when the exec fails; then nothing has changed.
 ///
 /// # Errors
 /// Always: the reason why this program continues.
-pub fn exec_with_state(program: &Path, named_fds: &mut NamedFds, config: &str, state: &[u8], reexec_number: u64) -> io::Result<Infallible> {
+pub fn exec_with_state(
+    program: &Path,
+    named_fds: &mut NamedFds,
+    config: &str,
+    state: &[u8],
+    reexec_number: u64,
+) -> io::Result<Infallible> {
     let mut file = File::from(rustix::fs::memfd_create("wk-handover", MemfdFlags::CLOEXEC)?);
     file.write_all(state)?;
     let current_exe = File::open("/proc/self/exe")?;
@@ -151,7 +165,8 @@ impl Context {
         self.inner.reexec_state.handover.lock().as_mut().map(Handover::state).transpose()
     }
 
-    /// Checks descriptor numbers, which must be sorted. Returns a number that occurs twice or that the previous program did not leave open, if any.
+    /// Checks descriptor numbers, which must be sorted. Returns a number that occurs twice or that the previous program
+    /// did not leave open, if any.
     #[must_use]
     pub fn find_invalid_fd(&self, fds: &[RawFd]) -> Option<RawFd> {
         let handover = self.inner.reexec_state.handover.lock();
@@ -160,11 +175,12 @@ impl Context {
         duplicate.or_else(|| fds.iter().copied().find(|fd| !is_inherited(*fd)))
     }
 
-    /// Completes the reexec: this program is now serving, and a rollback is no longer possible. `text` describes the result for operators.
-    /// Returns the remaining open descriptors. `None`: there was no reexec.
+    /// Completes the reexec: this program is now serving, and a rollback is no longer possible. `text` describes the
+    /// result for operators. Returns the remaining open descriptors. `None`: there was no reexec.
     #[must_use]
     pub fn complete_reexec(&self, text: &str) -> Option<UnnamedFds> {
-        let Handover { state: _, fds, reexec_number, rollback_reason, rollback: _ } = self.inner.reexec_state.handover.lock().take()?;
+        let Handover { state: _, fds, reexec_number, rollback_reason, rollback: _ } =
+            self.inner.reexec_state.handover.lock().take()?;
         tracing::info!(exchange = reexec_number, rollback_reason, text, "took over");
         *self.inner.last_reexec.lock() = (reexec_number, rollback_reason.unwrap_or_else(|| text.to_owned()));
         Some(fds)

@@ -1,7 +1,8 @@
-//! Replicates the files that a daemon needs when another node becomes the serving node: operator accounts, their audit log, and plugin settings.
+//! Replicates the files that a daemon needs when another node becomes the serving node: operator accounts, their audit
+//! log, and plugin settings.
 //!
-//! The serving node sends them ([`sender`]), and every other node keeps a replica ([`receiver`]). A change is copied within a second. If the serving node dies, its
-//! last changes may be lost.
+//! The serving node sends them ([`sender`]), and every other node keeps a replica ([`receiver`]). A change is copied
+//! within a second. If the serving node dies, its last changes may be lost.
 
 mod receiver;
 mod sender;
@@ -38,7 +39,8 @@ pub struct ReplicatedFiles {
     /// Name of the file with chart data, which changes all the time.
     /// It is copied only every few minutes, so recent data is lost if the serving node dies.
     pub charts_file: &'static str,
-    /// True: local files that the serving node does not have are deleted. False: only files that were copied from another node are ever deleted.
+    /// True: local files that the serving node does not have are deleted. False: only files that were copied from
+    /// another node are ever deleted.
     pub delete_extraneous: bool,
 }
 

@@ -79,7 +79,11 @@ impl Admin for AdminService {
     }
 
     async fn hops(&self, request: Request<pb::TraceRequest>) -> Result<Response<pb::TraceReply>, Status> {
-        let encode = |entry: trace::Entry| pb::TraceEntry { step: entry.step.into(), at_us: entry.at_us, number: entry.value.into() };
+        let encode = |entry: trace::Entry| pb::TraceEntry {
+            step: entry.step.into(),
+            at_us: entry.at_us,
+            number: entry.value.into(),
+        };
         let encode_refused = |(message_id, message): (_, trace::RefusedMessage)| pb::RefusedMessage {
             message_id,
             from_uid: message.uid,
@@ -97,7 +101,10 @@ impl Admin for AdminService {
         }))
     }
 
-    async fn set_log_filter(&self, request: Request<pb::SetLogFilterRequest>) -> Result<Response<pb::SetLogFilterReply>, Status> {
+    async fn set_log_filter(
+        &self,
+        request: Request<pb::SetLogFilterRequest>,
+    ) -> Result<Response<pb::SetLogFilterReply>, Status> {
         let pb::SetLogFilterRequest { filter, for_ms } = request.get_ref();
         let log = self.context.inner.log.as_ref().ok_or_else(|| Status::failed_precondition("no log handle"))?;
         log.set_filter(filter).map_err(|e| Status::invalid_argument(e.to_string()))?;

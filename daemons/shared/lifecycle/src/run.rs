@@ -43,8 +43,9 @@ pub struct DaemonSpec {
     pub components: &'static [&'static str],
 }
 
-/// Runs a daemon and returns its exit code. `main` gets the context. It must drain and return after [`Context::shutdown_token`] was cancelled. It
-/// runs on a current-thread runtime inside a `LocalSet`, so `spawn_local` works.
+/// Runs a daemon and returns its exit code. `main` gets the context. It must drain and return after
+/// [`Context::shutdown_token`] was cancelled. It runs on a current-thread runtime inside a `LocalSet`, so `spawn_local`
+/// works.
 pub fn run<F, Fut>(spec: DaemonSpec, args: &Args, main: F) -> ExitCode
 where
     F: FnOnce(Context) -> Fut,
@@ -83,10 +84,12 @@ where
         return Ok(Exit::Success);
     }
     let filter = env.get("WK_LOG").unwrap_or(launch.config.log_filter());
-    let log = wk_telemetry::init(filter, wk_telemetry::Format::from_name(env.get("WK_LOG_FORMAT"))).or_exit(Exit::BadConfig)?;
+    let log = wk_telemetry::init(filter, wk_telemetry::Format::from_name(env.get("WK_LOG_FORMAT")))
+        .or_exit(Exit::BadConfig)?;
     wk_telemetry::trace::set_enabled(launch.config.trace.messages);
     let last_end = launch.last_exit;
-    tracing::info!(instance = %launch.instance, generation = launch.generation, pid = std::process::id(), ?last_end, "starting");
+    tracing::info!(instance = %launch.instance, generation = launch.generation, pid = std::process::id(), ?last_end,
+        "starting");
     for warning in &launch.warnings {
         tracing::warn!(warning, "configuration");
     }
@@ -94,8 +97,8 @@ where
     let mut launch = launch;
     let own_sockets = launch.is_systemd_native.then(|| Launch::socket_paths(launch.instance, &launch.runtime_dir));
     // The cluster daemon hosts the node table. The other daemons get their spawn counter when they join.
-    let membership =
-        (launch.is_systemd_native && spec.daemon != Daemon::Cluster).then(|| runtime.block_on(Membership::for_launch(&launch)));
+    let membership = (launch.is_systemd_native && spec.daemon != Daemon::Cluster)
+        .then(|| runtime.block_on(Membership::for_launch(&launch)));
     if let Some(membership) = &membership {
         launch.generation = membership.generation();
     }
@@ -130,7 +133,8 @@ where
     let log = context.take_listener("log").map(|socket| tokio::spawn(follow_log_rotation(socket)));
     let watchdog = tokio::spawn(context.notifier().watchdog(context.inner.health.clone()));
     let membership = membership.map(|m| tokio::spawn(m.follow(context.clone())));
-    // After a reexec, the supervisor does not repeat `Activate` and `Admit`, because it already sent them to the previous program.
+    // After a reexec, the supervisor does not repeat `Activate` and `Admit`, because it already sent them to the
+    // previous program.
     if is_reexec || (!context.is_supervised() && membership.is_none()) {
         context.tasks().spawn({
             let context = context.clone();
@@ -168,7 +172,8 @@ where
             () = drain.cancelled(), if context.drain_deadline().is_none() => {}
             () = sleep_until_opt(context.drain_deadline()) => {
                 let in_flight = context.in_flight();
-                let err = format!("drain deadline passed with {} unsettled, {} connections", in_flight.unsettled, in_flight.connections);
+                let err = format!("drain deadline passed with {} unsettled, {} connections", in_flight.unsettled,
+                    in_flight.connections);
                 break Err(Failure::new(Exit::Bug, err));
             }
             () = tokio::time::sleep(DRAIN_TICK), if context.drain_deadline().is_some() => {
@@ -187,7 +192,12 @@ where
     // Health watches of the supervisor never end, so the server is aborted.
     health.abort();
     let in_flight = context.in_flight();
-    tracing::info!(unsettled = in_flight.unsettled, retry_entries = in_flight.retry_entries, clean = outcome.is_ok(), "stopped");
+    tracing::info!(
+        unsettled = in_flight.unsettled,
+        retry_entries = in_flight.retry_entries,
+        clean = outcome.is_ok(),
+        "stopped"
+    );
     outcome
 }
 

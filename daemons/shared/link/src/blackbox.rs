@@ -1,7 +1,9 @@
-//! Black box of a receiver: a small file with one record that names the item being handled. After a crash, the next run reads which item caused it.
+//! Black box of a receiver: a small file with one record that names the item being handled. After a crash, the next run
+//! reads which item caused it.
 //!
-//! The record survives a crash because it is in the page cache. It lets the sender refuse only the item that killed the receiver, and not others that
-//! were in flight. Only replayed items are recorded. That is enough, because an item is refused only after the second crash, and by then it is a replay.
+//! The record survives a crash because it is in the page cache. It lets the sender refuse only the item that killed the
+//! receiver, and not others that were in flight. Only replayed items are recorded. That is enough, because an item is
+//! refused only after the second crash, and by then it is a replay.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -43,7 +45,8 @@ pub enum PreviousExit {
 }
 
 impl PreviousExit {
-    /// Returns [`PreviousExit::Unknown`] for a death from outside (`WK_LAST_END=killed`), because the item was not the cause.
+    /// Returns [`PreviousExit::Unknown`] for a death from outside (`WK_LAST_END=killed`), because the item was not the
+    /// cause.
     #[must_use]
     pub fn unless_killed(self, killed: bool) -> Self {
         match self {
@@ -67,12 +70,20 @@ impl PreviousExit {
     }
 
     fn decode(record: &[u8]) -> Self {
-        let read_u64 = |offset: usize| record.get(offset..offset + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes);
+        let read_u64 = |offset: usize| {
+            record.get(offset..offset + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
+        };
         match record {
             [VERSION, 1, ..] => Self::Drained,
             [VERSION, 2, len, ..] => {
-                let name = record.get(HEADER_BYTES..HEADER_BYTES + usize::from(*len)).and_then(|name| std::str::from_utf8(name).ok());
-                let item = |sender: &str| ItemInProgress { sender: sender.to_owned(), incarnation: read_u64(3), position: read_u64(11) };
+                let name = record
+                    .get(HEADER_BYTES..HEADER_BYTES + usize::from(*len))
+                    .and_then(|name| std::str::from_utf8(name).ok());
+                let item = |sender: &str| ItemInProgress {
+                    sender: sender.to_owned(),
+                    incarnation: read_u64(3),
+                    position: read_u64(11),
+                };
                 name.map_or(Self::Unknown, |sender| Self::Crashed(item(sender)))
             }
             _ => Self::Unknown,
@@ -87,7 +98,8 @@ pub struct BlackBox {
 }
 
 impl BlackBox {
-    /// Opens the file at `path` and returns what the previous run left in it. Creates the file and its folder if needed.
+    /// Opens the file at `path` and returns what the previous run left in it. Creates the file and its folder if
+    /// needed.
     ///
     /// # Errors
     /// The file cannot be opened or created.
@@ -103,7 +115,8 @@ impl BlackBox {
         if previous_exit == PreviousExit::Drained {
             this.write(&PreviousExit::Unknown);
         }
-        // Keep the record of a crash until this run handles an item, because this run may die before it has informed the senders.
+        // Keep the record of a crash until this run handles an item, because this run may die before it has informed
+        // the senders.
         Ok((this, previous_exit))
     }
 
@@ -141,7 +154,10 @@ mod tests {
     #[test]
     fn external_kill_blames_no_item() {
         let crashed = PreviousExit::Crashed(ItemInProgress { sender: "api@0".into(), incarnation: 1, position: 2 });
-        assert_eq!((crashed.clone().unless_killed(true), crashed.clone().unless_killed(false)), (PreviousExit::Unknown, crashed));
+        assert_eq!(
+            (crashed.clone().unless_killed(true), crashed.clone().unless_killed(false)),
+            (PreviousExit::Unknown, crashed)
+        );
         assert_eq!(PreviousExit::Drained.unless_killed(true), PreviousExit::Drained);
     }
     use wk_types::{Daemon, Pool};
@@ -155,7 +171,8 @@ mod tests {
         let (first, previous_exit) = open();
         assert_eq!(previous_exit, PreviousExit::Unknown);
         first.begin_item(name, u64::MAX, 7);
-        let crashed = PreviousExit::Crashed(ItemInProgress { sender: name.to_string(), incarnation: u64::MAX, position: 7 });
+        let crashed =
+            PreviousExit::Crashed(ItemInProgress { sender: name.to_string(), incarnation: u64::MAX, position: 7 });
         assert_eq!(open().1, crashed);
         let (third, previous_exit) = open();
         assert_eq!(previous_exit, crashed, "the second life died before it handled anything");
@@ -168,8 +185,12 @@ mod tests {
 
     #[test]
     fn invalid_record_decodes_as_unknown() {
-        for record in [&b""[..], &[9; 64], &[VERSION, 2, 200], &[VERSION, 2, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff]]
-        {
+        for record in [
+            &b""[..],
+            &[9; 64],
+            &[VERSION, 2, 200],
+            &[VERSION, 2, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff],
+        ] {
             assert_eq!(PreviousExit::decode(record), PreviousExit::Unknown);
         }
         assert_eq!(PreviousExit::decode(&PreviousExit::Drained.encode()), PreviousExit::Drained);

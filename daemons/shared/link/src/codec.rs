@@ -1,11 +1,13 @@
-//! Basic encoding of all frames on the links: little-endian integers, texts with a `u16` length, bytes with a `u32` length.
+//! Basic encoding of all frames on the links: little-endian integers, texts with a `u16` length, bytes with a `u32`
+//! length.
 //!
 //! Reading never panics and never allocates: texts and bytes are slices of the input.
 
 use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, ConnId, DeviceFlag, DeviceLevel, Reason};
 
-/// The bytes are not a valid frame, because of a bug or because the peer speaks another protocol. The whole stream is refused.
+/// The bytes are not a valid frame, because of a bug or because the peer speaks another protocol. The whole stream is
+/// refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The input ends inside a field.
@@ -131,7 +133,8 @@ pub trait TailField<'a>: Sized {
     fn read_tail(r: &mut Reader<'a>, field: &'static str) -> Result<Self, DecodeError>;
 }
 
-/// Implements [`Body`] for a struct, with its fields in this order: `impl_body!(RecvOut<'a>: conn, ..frame)`. The field after the dots is a [`TailField`].
+/// Implements [`Body`] for a struct, with its fields in this order: `impl_body!(RecvOut<'a>: conn, ..frame)`. The field
+/// after the dots is a [`TailField`].
 #[macro_export]
 macro_rules! impl_body {
     ($type:ty: $($field:ident),+ $(, ..$tail:ident)?) => {
@@ -141,7 +144,8 @@ macro_rules! impl_body {
                 $($crate::codec::TailField::encode_tail(&self.$tail, out);)?
             }
 
-            fn read(r: &mut $crate::codec::Reader<'a>, _field: &'static str) -> Result<Self, $crate::codec::DecodeError> {
+            fn read(r: &mut $crate::codec::Reader<'a>, _field: &'static str) -> Result<Self,
+                $crate::codec::DecodeError> {
                 $(let $field = $crate::codec::Body::read(r, stringify!($field))?;)+
                 $(let $tail = $crate::codec::TailField::read_tail(r, stringify!($tail))?;)?
                 Ok(Self { $($field,)+ $($tail)? })
@@ -275,7 +279,8 @@ impl<'a> TailField<'a> for &'a str {
     }
 }
 
-/// Appends a text with a `u16` length. A longer text is truncated. Callers check the length earlier, where they can still return an error.
+/// Appends a text with a `u16` length. A longer text is truncated. Callers check the length earlier, where they can
+/// still return an error.
 pub fn put_text(out: &mut BytesMut, text: &str) {
     let bytes = text.as_bytes();
     let mut len = bytes.len().min(usize::from(u16::MAX));

@@ -1,6 +1,7 @@
 //! Frames on a Unix socket, which carry the messages of a link: `u32` length, then the message.
 //!
-//! Both sides first send [`PREFACE`]. It distinguishes link connections from gRPC connections, which use the same socket.
+//! Both sides first send [`PREFACE`]. It distinguishes link connections from gRPC connections, which use the same
+//! socket.
 
 use std::io;
 use std::marker::PhantomData;
@@ -44,8 +45,13 @@ impl<M: Message + Default> MessageReader<M> {
     }
 }
 
-/// Writes the messages from the channel until its senders are gone, then closes this direction. Waiting messages are sent together.
-pub(crate) async fn write_messages<M: Message>(mut messages: mpsc::Receiver<M>, mut half: WriteHalf, mut out: BytesMut) -> io::Result<()> {
+/// Writes the messages from the channel until its senders are gone, then closes this direction. Waiting messages are
+/// sent together.
+pub(crate) async fn write_messages<M: Message>(
+    mut messages: mpsc::Receiver<M>,
+    mut half: WriteHalf,
+    mut out: BytesMut,
+) -> io::Result<()> {
     while let Some(message) = messages.recv().await {
         put_frame(&mut out, &message);
         while out.len() < WRITE_BATCH_BYTES

@@ -1,7 +1,7 @@
 //! Tracks which gateways are running, and whether all of their sessions are known to this process.
 //!
-//! Used by the user and the push pool. A worker answers "unknown" until it has a complete snapshot from **every** running gateway
-//! (`docs/links-and-moves.md` §5).
+//! Used by the user and the push pool. A worker answers "unknown" until it has a complete snapshot from **every**
+//! running gateway (`docs/links-and-moves.md` §5).
 
 use std::collections::BTreeMap;
 
@@ -61,14 +61,19 @@ impl Gateways {
             return Vec::new();
         }
         let rows = table.rows_on_all_nodes(Daemon::Gateway).filter(|(_, row)| row.is_dialable());
-        let live = rows.filter(|(addr, row)| self.needs_snapshot(*addr, row)).map(|(addr, row)| (addr, row.incarnation)).collect();
+        let live = rows
+            .filter(|(addr, row)| self.needs_snapshot(*addr, row))
+            .map(|(addr, row)| (addr, row.incarnation))
+            .collect();
         self.set_live(live)
     }
 
-    /// False for a gateway that has never been ready, and may never be. It has no clients, so nothing waits for its snapshot.
+    /// False for a gateway that has never been ready, and may never be. It has no clients, so nothing waits for its
+    /// snapshot.
     fn needs_snapshot(&self, addr: ProcessAddr, row: &Row) -> bool {
         let is_starting = matches!(row.state, RowState::Spawning | RowState::Starting);
-        // A restarted supervisor also reports "starting" for a running gateway that it has not reached yet. That gateway may have clients.
+        // A restarted supervisor also reports "starting" for a running gateway that it has not reached yet. That
+        // gateway may have clients.
         let may_have_clients = !self.has_table || self.live.get(&addr) == Some(&row.incarnation);
         !is_starting || may_have_clients
     }
@@ -79,12 +84,17 @@ impl Gateways {
         // Invalidate only the sessions of the run that has ended. Sessions of a newer run stay.
         let dead = self.live.iter().filter(|(addr, incarnation)| live.get(addr) != Some(incarnation));
         let stale: Vec<SessionFilter> = dead
-            .map(|(addr, incarnation)| SessionFilter::Incarnation(GatewayIncarnation { addr: *addr, incarnation: *incarnation }))
+            .map(|(addr, incarnation)| {
+                SessionFilter::Incarnation(GatewayIncarnation { addr: *addr, incarnation: *incarnation })
+            })
             .collect();
         // A gateway on another node sends its sessions again when that node returns, even in the same run.
         self.snapshots.retain(|addr, snapshot| {
             addr.is_local()
-                || !stale.contains(&SessionFilter::Incarnation(GatewayIncarnation { addr: *addr, incarnation: snapshot.incarnation }))
+                || !stale.contains(&SessionFilter::Incarnation(GatewayIncarnation {
+                    addr: *addr,
+                    incarnation: snapshot.incarnation,
+                }))
         });
         self.live = live;
         stale
@@ -117,10 +127,9 @@ impl Gateways {
     /// True when the sessions of every live gateway are known.
     pub fn is_complete(&self) -> bool {
         self.has_table
-            && self
-                .live
-                .iter()
-                .all(|(addr, incarnation)| self.snapshots.get(addr).is_some_and(|s| s.complete && s.incarnation == *incarnation))
+            && self.live.iter().all(|(addr, incarnation)| {
+                self.snapshots.get(addr).is_some_and(|s| s.complete && s.incarnation == *incarnation)
+            })
     }
 }
 
@@ -149,12 +158,18 @@ mod tests {
         gateways.end_snapshot(gateway_at(1, 20));
         assert!(gateways.is_complete());
         // A new run at slot 1: the sessions of the old run are invalid.
-        assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (ADDRS[1], 21)])), [SessionFilter::Incarnation(gateway_at(1, 20))]);
+        assert_eq!(
+            gateways.set_live(BTreeMap::from([(ADDRS[0], 10), (ADDRS[1], 21)])),
+            [SessionFilter::Incarnation(gateway_at(1, 20))]
+        );
         assert!(!gateways.is_complete());
         gateways.begin_snapshot(gateway_at(1, 21));
         gateways.end_snapshot(gateway_at(1, 21));
         assert!(gateways.is_complete());
-        assert_eq!(gateways.set_live(BTreeMap::from([(ADDRS[0], 10)])), [SessionFilter::Incarnation(gateway_at(1, 21))]);
+        assert_eq!(
+            gateways.set_live(BTreeMap::from([(ADDRS[0], 10)])),
+            [SessionFilter::Incarnation(gateway_at(1, 21))]
+        );
         assert!(gateways.is_complete());
     }
 

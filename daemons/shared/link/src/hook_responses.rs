@@ -1,6 +1,7 @@
 //! Responses to the hook requests and pull requests of channel workers.
 //!
-//! A request is settled only when its worker has received the response. If the responding process dies first, its next run gets the request again.
+//! A request is settled only when its worker has received the response. If the responding process dies first, its next
+//! run gets the request again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -59,15 +60,18 @@ pub struct HookResponder {
 }
 
 impl HookResponder {
-    /// Responds to a request over the links to the channel workers. The callbacks `on_done` and `on_poison` of these links must call [`HookResponder::on_done`].
+    /// Responds to a request over the links to the channel workers. The callbacks `on_done` and `on_poison` of these
+    /// links must call [`HookResponder::on_done`].
     pub fn send_verdict(&self, links: &LinkSet, origin: RequestOrigin, decision: HookDecision<'_>) {
-        let verdict = Verdict { worker_incarnation: origin.worker.incarnation(), request_id: origin.request_id, decision };
+        let verdict =
+            Verdict { worker_incarnation: origin.worker.incarnation(), request_id: origin.request_id, decision };
         self.send(links, origin, Kind::Verdict, &verdict);
     }
 
     /// Like [`HookResponder::send_verdict`], for a [`PullRequest`].
     pub fn send_pull_response(&self, links: &LinkSet, origin: RequestOrigin, outcome: PullOutcome) {
-        let response = PullResponse { worker_incarnation: origin.worker.incarnation(), request_id: origin.request_id, outcome };
+        let response =
+            PullResponse { worker_incarnation: origin.worker.incarnation(), request_id: origin.request_id, outcome };
         self.send(links, origin, Kind::Pulled, &response);
     }
 
@@ -82,7 +86,8 @@ impl HookResponder {
         links.push_to(worker, Outgoing { bucket: Bucket::default(), kind, body, keep: Keep::UntilReceived }, token);
     }
 
-    /// Settles the requests whose responses have these tokens, because the workers have received them or never will. Other tokens are ignored.
+    /// Settles the requests whose responses have these tokens, because the workers have received them or never will.
+    /// Other tokens are ignored.
     pub fn on_done(&self, tokens: &[u64]) {
         let mut state = self.state.lock();
         for token in tokens {

@@ -1,4 +1,5 @@
-//! Receiving end of a link, as a state machine without I/O: it drops duplicates, tracks unsettled items, and creates reports for the sender.
+//! Receiving end of a link, as a state machine without I/O: it drops duplicates, tracks unsettled items, and creates
+//! reports for the sender.
 
 use std::collections::VecDeque;
 
@@ -26,7 +27,8 @@ pub struct ReceivedItem {
     pub body: Bytes,
 }
 
-/// A report is sent at once when this many items have been settled. This limits how many are processed twice if this process dies before it reports.
+/// A report is sent at once when this many items have been settled. This limits how many are processed twice if this
+/// process dies before it reports.
 const UNREPORTED_OUTCOMES_MAX: u64 = 8;
 
 /// Urgency of the next report.
@@ -56,8 +58,9 @@ enum PositionState {
 /// Maximum number of positions that a sender can skip at once. Its ring is far smaller.
 const SKIP_MAX: u64 = 1 << 24;
 
-/// Maximum number of failed positions that are kept to be reported again. It is far above the ring size of a sender (`LinkSetConfig::ring_items_max`).
-/// So the sender must already know about older failures: otherwise its ring would have been too full for the later items.
+/// Maximum number of failed positions that are kept to be reported again. It is far above the ring size of a sender
+/// (`LinkSetConfig::ring_items_max`). So the sender must already know about older failures: otherwise its ring would
+/// have been too full for the later items.
 const FAILED_MAX: usize = 1 << 17;
 
 /// Report to the sender.
@@ -136,11 +139,17 @@ impl Inbox {
         (self.dirty, self.report_now) = (true, true);
     }
 
-    /// Decodes a batch and returns the new items. Repeated ones are dropped. `wants_report` is true when the sender waits for a report.
+    /// Decodes a batch and returns the new items. Repeated ones are dropped. `wants_report` is true when the sender
+    /// waits for a report.
     ///
     /// # Errors
     /// The bytes are not a valid batch. Nothing was received, and the stream must be refused.
-    pub fn on_batch(&mut self, first: Position, items: &Bytes, wants_report: bool) -> Result<Vec<ReceivedItem>, DecodeError> {
+    pub fn on_batch(
+        &mut self,
+        first: Position,
+        items: &Bytes,
+        wants_report: bool,
+    ) -> Result<Vec<ReceivedItem>, DecodeError> {
         let (decoded, end) = decode(first, items)?;
         if first == 0 {
             self.has_preamble = true;
@@ -155,7 +164,11 @@ impl Inbox {
             self.report_now |= flags & FLAG_CONFIRM != 0;
             if item.position > self.received {
                 self.skip_to(item.position - 1);
-                self.states.push_back(if flags & FLAG_AWAITED == 0 { PositionState::Unsettled } else { PositionState::Awaited });
+                self.states.push_back(if flags & FLAG_AWAITED == 0 {
+                    PositionState::Unsettled
+                } else {
+                    PositionState::Awaited
+                });
                 self.unsettled_count += 1;
                 self.received = item.position;
                 new_items.push(item);
@@ -178,14 +191,16 @@ impl Inbox {
         }
     }
 
-    /// Settles an item, which means that its outcome would survive a crash of this process. Returns true if the next report has become more urgent.
+    /// Settles an item, which means that its outcome would survive a crash of this process. Returns true if the next
+    /// report has become more urgent.
     pub fn settle(&mut self, position: Position) -> bool {
         let old_urgency = self.report_urgency();
         self.mark_done(position);
         self.report_urgency() > old_urgency
     }
 
-    /// Like [`Inbox::settle`], but the report is sent at once, because the item must not be repeated after the death of this process.
+    /// Like [`Inbox::settle`], but the report is sent at once, because the item must not be repeated after the death of
+    /// this process.
     pub fn settle_urgently(&mut self, position: Position) -> bool {
         let old_urgency = self.report_urgency();
         self.report_now |= self.mark_done(position);
@@ -249,7 +264,8 @@ impl Inbox {
         Some(Report { received: self.received, settled: std::mem::take(&mut self.unreported), failed })
     }
 
-    /// Returns the state for a handover at a reexec. Pending reports are left out, because [`Inbox::on_hello`] rebuilds them.
+    /// Returns the state for a handover at a reexec. Pending reports are left out, because [`Inbox::on_hello`] rebuilds
+    /// them.
     pub(crate) fn pack(&self) -> pb::InboxState {
         let Self {
             received,
@@ -270,7 +286,13 @@ impl Inbox {
             PositionState::Awaited => 2,
         };
         let codes = states.iter().map(state).collect::<Vec<u8>>().into();
-        pb::InboxState { received: *received, first: *base, places: codes, failed: failed.iter().copied().collect(), ..Default::default() }
+        pb::InboxState {
+            received: *received,
+            first: *base,
+            places: codes,
+            failed: failed.iter().copied().collect(),
+            ..Default::default()
+        }
     }
 
     /// Restores the state after a handover. Call [`Inbox::on_hello`] before using it. `None`: the state is invalid.
@@ -296,7 +318,8 @@ impl Inbox {
     }
 }
 
-/// Decodes the items of a batch with their flags, and the position after the batch. With `first` = 0 the items have no positions.
+/// Decodes the items of a batch with their flags, and the position after the batch. With `first` = 0 the items have no
+/// positions.
 fn decode(first: Position, items: &Bytes) -> Result<(Vec<(ReceivedItem, u8)>, Position), DecodeError> {
     let mut decoded = Vec::new();
     let mut r = Reader::new(items);

@@ -1,6 +1,7 @@
 //! Items of the links: their meaning and encoding.
 //!
-//! The sender encodes each struct, and the receiver decodes it without copying. The kind of an item is sent separately from its body.
+//! The sender encodes each struct, and the receiver decodes it without copying. The kind of an item is sent separately
+//! from its body.
 
 use bytes::{Bytes, BytesMut};
 
@@ -21,7 +22,8 @@ pub use event::{EditNotice, Event, EventDone, EventOut, EventRefusal, MessagesDe
 pub use frame::{FrameOut, Receipt};
 pub use hook::{Device, HookDecision, HookRequest, SendHook, Verdict};
 pub use message::{
-    ApiSendack, ChannelSend, Deliver, DeviceSend, LongSendack, PersonRulesChanged, Receivers, RecvOut, Recvack, Send, Sendack,
+    ApiSendack, ChannelSend, Deliver, DeviceSend, LongSendack, PersonRulesChanged, Receivers, RecvOut, Recvack, Send,
+    Sendack,
 };
 pub use notice::{OfflineNotice, OnlineNotice, UserBindings};
 pub use pull::{PullOutcome, PullRequest, PullResponse};
@@ -59,7 +61,8 @@ kinds! {
     Send = 2,
     /// [`ConnClosed`], gateway → user.
     Closed = 3,
-    /// [`Session`], gateway → push: the connection is authenticated. Also sent to a user worker that did not authenticate it itself.
+    /// [`Session`], gateway → push: the connection is authenticated. Also sent to a user worker that did not
+    /// authenticate it itself.
     SessionUp = 4,
     /// [`ConnClosed`], gateway → push.
     SessionDown = 5,
@@ -161,7 +164,8 @@ pub struct Encoder {
     chunk: BytesMut,
 }
 
-/// Size of a chunk. It is small compared with the queues, because one unsettled item keeps its whole chunk in memory. Unit: bytes.
+/// Size of a chunk. It is small compared with the queues, because one unsettled item keeps its whole chunk in memory.
+/// Unit: bytes.
 const CHUNK_BYTES: usize = 16 << 10;
 
 impl Encoder {

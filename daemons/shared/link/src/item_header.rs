@@ -25,8 +25,8 @@ pub(crate) fn put_item(out: &mut BytesMut, kind: u8, flags: u8, bucket: Bucket, 
     out.put_slice(body);
 }
 
-/// Appends a gap of one position, or extends the gap at the end of the batch. `gap_offset` is the offset of that gap, if there is one.
-/// It cannot be found from the bytes, because the end of a body may look like a gap.
+/// Appends a gap of one position, or extends the gap at the end of the batch. `gap_offset` is the offset of that gap,
+/// if there is one. It cannot be found from the bytes, because the end of a body may look like a gap.
 pub(crate) fn put_gap(out: &mut BytesMut, gap_offset: &mut Option<usize>) {
     if let Some(tail) = gap_offset.and_then(|offset| out.get_mut(offset..))
         && let Some(count) = tail.last_chunk_mut::<2>()

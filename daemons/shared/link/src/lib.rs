@@ -2,23 +2,30 @@
 //!
 //! A **link** carries items from one sending process to one slot of a receiving pool. It guarantees:
 //! - Items reach the slot's process in the order in which they were pushed.
-//! - The sender keeps an item until the receiver has *settled* it, which means that its outcome would survive a crash of the receiver.
-//! - After the death of a receiver, its next run gets all unsettled items again, in the original order and before new ones.
+//! - The sender keeps an item until the receiver has *settled* it, which means that its outcome would survive a crash
+//!   of the receiver.
+//! - After the death of a receiver, its next run gets all unsettled items again, in the original order and before new
+//!   ones.
 //!
 //! Parts
-//! - [`codec`], [`item`], [`record`]: the encoding. Frames are inside one `bytes` field, and are decoded without copying.
+//! - [`codec`], [`item`], [`record`]: the encoding. Frames are inside one `bytes` field, and are decoded without
+//!   copying.
 //! - [`ring`], [`inbox`]: the two ends as state machines, without sockets and clocks.
 //! - [`sender`], [`receiver`]: run the two ends over Unix sockets, with the [`framing`] of this crate.
-//! - [`blackbox`]: records the item that a receiver is handling. [`quarantine`]: stores items that have crashed a receiver twice.
+//! - [`blackbox`]: records the item that a receiver is handling. [`quarantine`]: stores items that have crashed a
+//!   receiver twice.
 //!
 //! Invariants
-//! - A receiver confirms an item without waiting for another link, so processes cannot deadlock (`docs/links-and-moves.md` §6).
-//! - No timer delays a batch: waiting items are sent as soon as fewer than two batches are in flight. Only a few RECVACKs may wait for more.
+//! - A receiver confirms an item without waiting for another link, so processes cannot deadlock
+//!   (`docs/links-and-moves.md` §6).
+//! - No timer delays a batch: waiting items are sent as soon as fewer than two batches are in flight. Only a few
+//!   RECVACKs may wait for more.
 //! - One run of a sender never uses a position twice.
-//! - A receiver gets only the kinds of items that it has announced. So an earlier release never gets an item that it cannot read.
+//! - A receiver gets only the kinds of items that it has announced. So an earlier release never gets an item that it
+//!   cannot read.
 //!
-//! Two modules are built on links: [`hook_responses`] (requests whose responses come over another link), and [`gateways`] (whether the connections of all
-//! gateways are known).
+//! Two modules are built on links: [`hook_responses`] (requests whose responses come over another link), and
+//! [`gateways`] (whether the connections of all gateways are known).
 //!
 //! Not included: business rules with timers, and the meaning of items.
 

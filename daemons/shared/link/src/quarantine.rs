@@ -1,7 +1,8 @@
-//! Stores items that have crashed a receiver twice, for later analysis: one JSON line for each in `<data>/quarantine/<instance>.jsonl`.
+//! Stores items that have crashed a receiver twice, for later analysis: one JSON line for each in
+//! `<data>/quarantine/<instance>.jsonl`.
 //!
-//! The line is on disk before the owner of the item is informed, and so before the item is refused. It is written on a separate thread, so that a
-//! slow disk delays only the refusal.
+//! The line is on disk before the owner of the item is informed, and so before the item is refused. It is written on a
+//! separate thread, so that a slow disk delays only the refusal.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
@@ -16,7 +17,8 @@ use crate::sender::PoisonedItem;
 /// Maximum size of the file. Later items are only logged and counted. Unit: bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
-/// Quarantine file of one instance. It is created at the first write and reopened for each line, because writes are rare. Clones share it.
+/// Quarantine file of one instance. It is created at the first write and reopened for each line, because writes are
+/// rare. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Quarantine {
     path: Arc<PathBuf>,
@@ -27,7 +29,10 @@ pub struct Quarantine {
 impl Quarantine {
     /// Creates the handle of the file for the instance `instance` in the data folder.
     pub fn new(data_dir: &Path, instance: InstanceName) -> Self {
-        Self { path: Arc::new(data_dir.join("quarantine").join(format!("{instance}.jsonl"))), write_lock: Arc::default() }
+        Self {
+            path: Arc::new(data_dir.join("quarantine").join(format!("{instance}.jsonl"))),
+            write_lock: Arc::default(),
+        }
     }
 
     /// Appends a line and returns when it is on disk. A failure is logged, and the item is refused in any case.
@@ -36,7 +41,8 @@ impl Quarantine {
         let line = format_line(&item, wk_rpc::clock::unix_ms());
         let written = tokio::task::spawn_blocking(move || this.append(&line)).await;
         if let Err(err) = written.map_err(io::Error::other).flatten() {
-            tracing::error!(%err, path = %self.path.display(), kind = ?item.kind, "poisoned item was not written to quarantine");
+            tracing::error!(%err, path = %self.path.display(), kind = ?item.kind,
+                "poisoned item was not written to quarantine");
         }
         item
     }
@@ -59,8 +65,11 @@ impl Quarantine {
 fn format_line(item: &PoisonedItem, unix_ms: i64) -> String {
     let PoisonedItem { slot, kind, bucket, body, token } = item;
     let bucket = bucket.index();
-    let head = format!(r#"{{"unix_ms":{unix_ms},"kind":"{kind:?}","receiver_slot":{slot},"bucket":{bucket},"token":{token},"body":""#);
-    let digits = body.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|digit| char::from_digit(u32::from(digit), 16));
+    let head = format!(
+        r#"{{"unix_ms":{unix_ms},"kind":"{kind:?}","receiver_slot":{slot},"bucket":{bucket},"token":{token},"body":""#
+    );
+    let digits =
+        body.iter().flat_map(|byte| [byte >> 4, byte & 15]).filter_map(|digit| char::from_digit(u32::from(digit), 16));
     let mut line = String::with_capacity(head.len() + 2 * body.len() + 3);
     line.push_str(&head);
     line.extend(digits);
@@ -104,7 +113,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::write(dir.path().join("quarantine"), b"a file where the folder should be").expect("a file");
         let quarantine = Quarantine::new(dir.path(), InstanceName { daemon: Daemon::Api, slot: 0 });
-        let item = PoisonedItem { slot: 0, kind: Kind::Send, bucket: Bucket::for_key("x"), body: Bytes::new(), token: 3 };
+        let item =
+            PoisonedItem { slot: 0, kind: Kind::Send, bucket: Bucket::for_key("x"), body: Bytes::new(), token: 3 };
         assert_eq!(quarantine.store(item).await.token, 3);
     }
 }

@@ -37,8 +37,8 @@ pub use crate::inbox::ReceivedItem as Delivery;
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of reports that wait for the socket. Each contains the current state, so a few are enough.
 const REPORT_QUEUE_LEN: usize = 2;
-/// Maximum delay of a report about settled items, if the sender is not waiting for it. The delay lets one report cover several items.
-/// It must be short, because a drain and a move of buckets wait for the last reports.
+/// Maximum delay of a report about settled items, if the sender is not waiting for it. The delay lets one report cover
+/// several items. It must be short, because a drain and a move of buckets wait for the last reports.
 const OUTCOME_DELAY_MAX: Duration = Duration::from_millis(5);
 /// Delay before [`Handler::has_capacity`] is called again.
 const CAPACITY_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -69,7 +69,8 @@ pub enum PeerEvent {
     },
     /// Its stream has ended. The sender will probably return.
     Disconnected,
-    /// A newer run of the same instance has replaced it, or its node is down. Its items and connections are no longer valid.
+    /// A newer run of the same instance has replaced it, or its node is down. Its items and connections are no longer
+    /// valid.
     Removed,
 }
 
@@ -93,7 +94,10 @@ struct PeerInner {
 
 impl std::fmt::Debug for Peer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Peer").field("name", &self.inner.display_name).field("incarnation", &self.inner.incarnation).finish()
+        f.debug_struct("Peer")
+            .field("name", &self.inner.display_name)
+            .field("incarnation", &self.inner.incarnation)
+            .finish()
     }
 }
 
@@ -131,7 +135,8 @@ impl Peer {
         self.inner.incarnation
     }
 
-    /// Settles the item at `position`: its outcome would survive the death of this process. Position 0 and repeated calls have no effect.
+    /// Settles the item at `position`: its outcome would survive the death of this process. Position 0 and repeated
+    /// calls have no effect.
     pub fn settle(&self, position: Position) {
         if position == 0 {
             return;
@@ -141,7 +146,8 @@ impl Peer {
         }
     }
 
-    /// Like [`Peer::settle`], but informs the sender at once, so that a later run of this process does not get the item and decide differently.
+    /// Like [`Peer::settle`], but informs the sender at once, so that a later run of this process does not get the item
+    /// and decide differently.
     pub fn settle_urgently(&self, position: Position) {
         if position == 0 {
             return;
@@ -203,7 +209,8 @@ impl LinkServer {
         Self::with_previous_exit(instance, incarnation, handler, PreviousExit::Unknown)
     }
 
-    /// Like [`LinkServer::new`], with the way in which the previous run ended. Senders are informed, so that they blame the right item for a crash.
+    /// Like [`LinkServer::new`], with the way in which the previous run ended. Senders are informed, so that they blame
+    /// the right item for a crash.
     pub fn with_previous_exit(
         instance: InstanceName,
         incarnation: Incarnation,
@@ -228,12 +235,20 @@ impl LinkServer {
 
     fn welcome(&self, peer: &Peer) -> pb::Welcome {
         let (blameless, died_handling) = match &self.inner.previous_exit {
-            PreviousExit::Crashed(item) if item.sender == peer.name() && item.incarnation == peer.incarnation() => (false, item.position),
+            PreviousExit::Crashed(item) if item.sender == peer.name() && item.incarnation == peer.incarnation() => {
+                (false, item.position)
+            }
             PreviousExit::Crashed(_) | PreviousExit::Drained => (true, 0),
             PreviousExit::Unknown => (false, 0),
         };
         let inbox = peer.inner.inbox.lock();
-        pb::Welcome { received: inbox.received(), blameless, died_handling, kinds: Kinds::SUPPORTED.bits(), unheard: !inbox.has_preamble() }
+        pb::Welcome {
+            received: inbox.received(),
+            blameless,
+            died_handling,
+            kinds: Kinds::SUPPORTED.bits(),
+            unheard: !inbox.has_preamble(),
+        }
     }
 
     /// Returns the handler of link connections, for the socket on which this process also serves gRPC.
@@ -300,7 +315,8 @@ impl LinkServer {
         if hello.receiver != inner.instance || hello.receiver_incarnation != inner.incarnation {
             return Err(io::Error::other(format!("this is another incarnation of {}", inner.instance)));
         }
-        let name: InstanceName = hello.sender.parse().map_err(|_| io::Error::other("invalid instance name of sender"))?;
+        let name: InstanceName =
+            hello.sender.parse().map_err(|_| io::Error::other("invalid instance name of sender"))?;
         let node = u16::try_from(hello.node).map_err(|_| io::Error::other("invalid node id of sender"))?;
         let mut peers = inner.peers.lock();
         // The peers are locked, so a table that arrives now is applied afterwards.
@@ -335,7 +351,8 @@ struct Admission {
 }
 
 impl LinkServer {
-    /// Begins to serve a stream whose first message is `first_message`. Returns the outgoing messages, beginning with the welcome.
+    /// Begins to serve a stream whose first message is `first_message`. Returns the outgoing messages, beginning with
+    /// the welcome.
     fn start_stream(
         &self,
         first_message: Option<pb::Up>,
@@ -353,12 +370,21 @@ impl LinkServer {
         handler.on_peer_event(&peer, PeerEvent::Connected { is_first_stream: admission.is_first_stream });
         let (outgoing_tx, reports) = mpsc::channel(REPORT_QUEUE_LEN);
         let welcome = pb::down::Message::Welcome(self.welcome(&peer));
-        outgoing_tx.try_send(pb::Down { message: Some(welcome) }).map_err(|_| io::Error::other("a new queue is full"))?;
+        outgoing_tx
+            .try_send(pb::Down { message: Some(welcome) })
+            .map_err(|_| io::Error::other("a new queue is full"))?;
         let closing = self.inner.closing.clone();
         self.inner.streams.spawn(async move {
             let mut reports = ReportTimer::new();
-            let result =
-                serve_stream(&peer, handler.as_ref(), &mut reader, outgoing_tx, &mut reports, [&admission.stream_cancel, &closing]).await;
+            let result = serve_stream(
+                &peer,
+                handler.as_ref(),
+                &mut reader,
+                outgoing_tx,
+                &mut reports,
+                [&admission.stream_cancel, &closing],
+            )
+            .await;
             if let Err(err) = result {
                 tracing::debug!(sender = peer.name(), %err, "link stream ended");
             }
@@ -381,7 +407,8 @@ impl ReportTimer {
         Self { sleep: Box::pin(tokio::time::sleep(Duration::ZERO)), urgency: ReportUrgency::Idle }
     }
 
-    /// Checks the urgency of the next report. True: send it now. Otherwise `deadline` wakes the task if there is something to report.
+    /// Checks the urgency of the next report. True: send it now. Otherwise `deadline` wakes the task if there is
+    /// something to report.
     fn is_due(&mut self, peer: &Peer, closing: bool) -> bool {
         let urgency = peer.inner.inbox.lock().report_urgency();
         let old_urgency = std::mem::replace(&mut self.urgency, urgency);
@@ -440,7 +467,8 @@ async fn serve_stream(
                     let mut items = items.map_err(io::Error::other)?;
                     if batch.clock_ms > 0 {
                         let clock_offset_ms = batch.clock_ms.cast_signed().saturating_sub(monotonic_ms().cast_signed());
-                        items.iter_mut().for_each(|item| item.body = to_local_clock(item.kind, take(&mut item.body), clock_offset_ms));
+                        items.iter_mut().for_each(|item| item.body =
+                            to_local_clock(item.kind, take(&mut item.body), clock_offset_ms));
                     }
                     handler.deliver(peer, items);
                 }
@@ -458,7 +486,8 @@ async fn serve_stream(
         }
     }
     drop(outgoing);
-    // Wait until the sender has read everything and closes its side. Items that still arrive are ignored; the sender repeats them to the next run.
+    // Wait until the sender has read everything and closes its side. Items that still arrive are ignored; the sender
+    // repeats them to the next run.
     while reader.message().await?.is_some() {}
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! Encoding of messages in the log.
 //!
-//! The channel worker encodes a [`Message`] once. The same bytes are used in the append request, in the raft entry, in the RocksDB row (after the
-//! time of storage), and in reads. Format version 1; golden vectors in `testdata/record/v1`.
+//! The channel worker encodes a [`Message`] once. The same bytes are used in the append request, in the raft entry, in
+//! the RocksDB row (after the time of storage), and in reads. Format version 1; golden vectors in `testdata/record/v1`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use wk_proto::cluster::v1::MessageChange;
@@ -38,7 +38,8 @@ pub struct Message<'a> {
     pub payload: &'a [u8],
 }
 
-impl_body!(Message<'a>: message_id, flags, setting, expire, client_seq, from_uid, client_msg_no, topic, stream_no, payload);
+impl_body!(Message<'a>: message_id, flags, setting, expire, client_seq, from_uid, client_msg_no, topic, stream_no,
+    payload);
 
 impl<'a> Message<'a> {
     /// Appends the encoded message, without a length.
@@ -69,9 +70,9 @@ impl<'a> Message<'a> {
     }
 }
 
-/// Messages for one channel inside an append request and a raft entry. The frame has a `u32` length, channel, count, and the messages with their
-/// lengths. Two optional parts follow: a `u64` for each message (the connection that sent it), then a text for each (the channel id as the sender
-/// wrote it).
+/// Messages for one channel inside an append request and a raft entry. The frame has a `u32` length, channel, count,
+/// and the messages with their lengths. Two optional parts follow: a `u64` for each message (the connection that sent
+/// it), then a text for each (the channel id as the sender wrote it).
 #[derive(Debug, Clone, Copy)]
 pub struct ChannelBatch<'a> {
     /// Internal channel id.
@@ -85,7 +86,12 @@ pub struct ChannelBatch<'a> {
 
 impl<'a> ChannelBatch<'a> {
     /// Appends one frame. `messages` are encoded [`Message`]s in order, at most 65,535.
-    pub fn encode<'m>(out: &mut BytesMut, channel_id: &str, channel_type: ChannelType, messages: impl ExactSizeIterator<Item = &'m [u8]>) {
+    pub fn encode<'m>(
+        out: &mut BytesMut,
+        channel_id: &str,
+        channel_type: ChannelType,
+        messages: impl ExactSizeIterator<Item = &'m [u8]>,
+    ) {
         put_framed(out, |out| {
             put_text(out, channel_id);
             out.put_u8(channel_type.0);
@@ -96,8 +102,8 @@ impl<'a> ChannelBatch<'a> {
         });
     }
 
-    /// Like [`ChannelBatch::encode`], with the connection of each message and the channel id that the sender wrote, so that both survive a crash. The
-    /// channel id is empty where receivers can derive it.
+    /// Like [`ChannelBatch::encode`], with the connection of each message and the channel id that the sender wrote, so
+    /// that both survive a crash. The channel id is empty where receivers can derive it.
     pub fn encode_with_senders<'m>(
         out: &mut BytesMut,
         channel_id: &str,
@@ -138,13 +144,16 @@ impl<'a> ChannelBatch<'a> {
         (0..self.count).map(move |_| r.blob("message"))
     }
 
-    /// Returns the connection and the channel id of each message, in order; `NONE` and empty if the frame does not have them.
+    /// Returns the connection and the channel id of each message, in order; `NONE` and empty if the frame does not have
+    /// them.
     pub fn senders(&self) -> impl Iterator<Item = (ConnId, &'a str)> + use<'a> {
         let mut r = Reader::new(self.messages);
         let is_valid = (0..self.count).all(|_| r.blob("message").is_ok());
         let mut conns = if is_valid { r } else { Reader::new(&[]) };
         let mut channel_ids = Reader::new(conns.rest().get(usize::from(self.count) * 8..).unwrap_or_default());
-        (0..self.count).map(move |_| (conns.u64("sender").map_or(ConnId::NONE, ConnId), channel_ids.text("named").unwrap_or_default()))
+        (0..self.count).map(move |_| {
+            (conns.u64("sender").map_or(ConnId::NONE, ConnId), channel_ids.text("named").unwrap_or_default())
+        })
     }
 }
 
@@ -229,8 +238,9 @@ impl<'a> StoredMessage<'a> {
     }
 }
 
-/// Encodes a message whose payload a hook has changed. `original_hash` is the [`hash_payload`] of the original payload, which is needed to recognise a
-/// duplicate. The hash is appended to the message, and requires feature level 3 (`docs/storage.md` §6).
+/// Encodes a message whose payload a hook has changed. `original_hash` is the [`hash_payload`] of the original payload,
+/// which is needed to recognise a duplicate. The hash is appended to the message, and requires feature level 3
+/// (`docs/storage.md` §6).
 ///
 /// [`hash_payload`]: wk_types::hash::hash_payload
 pub fn encode_with_original_hash(message: &Message<'_>, original_hash: Option<u64>) -> Bytes {
@@ -243,13 +253,14 @@ pub fn encode_with_original_hash(message: &Message<'_>, original_hash: Option<u6
 /// Size of the hash after a changed message. Unit: bytes.
 pub const ORIGINAL_HASH_BYTES: usize = 8;
 
-/// Returns the hash of the original payload, if a hook has changed it. `encoded` are the bytes from which `message` was read.
+/// Returns the hash of the original payload, if a hook has changed it. `encoded` are the bytes from which `message` was
+/// read.
 pub fn original_payload_hash(message: &Message<'_>, encoded: &[u8]) -> Option<u64> {
     encoded.get(message.encoded_len()..)?.first_chunk().map(|original_hash| u64::from_le_bytes(*original_hash))
 }
 
-/// Last edit of a message. An edited message is encoded as the message, the hash of its original payload, and this struct ([`EDIT_INFO_BYTES_MAX`]).
-/// Requires feature level 6 (`docs/storage.md` §6).
+/// Last edit of a message. An edited message is encoded as the message, the hash of its original payload, and this
+/// struct ([`EDIT_INFO_BYTES_MAX`]). Requires feature level 6 (`docs/storage.md` §6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EditInfo {
     /// Number of edits, at least 1.
@@ -334,7 +345,10 @@ mod tests {
             let mut reply = BytesMut::new();
             StoredMessage::encode_from_row(&mut reply, 4, &row);
             let all = StoredMessage::read_all(&reply).expect("own bytes");
-            assert_eq!(all, [StoredMessage { message_seq: 4, timestamp_s: 55, message: sample(b"hi"), last_edit: None }]);
+            assert_eq!(
+                all,
+                [StoredMessage { message_seq: 4, timestamp_s: 55, message: sample(b"hi"), last_edit: None }]
+            );
         }
     }
 
@@ -360,7 +374,10 @@ mod tests {
         );
         let mut r = Reader::new(&out);
         let with_conns = ChannelBatch::read(&mut r).expect("own bytes");
-        assert_eq!(with_conns.messages().collect::<Result<Vec<_>, _>>().expect("own bytes"), two_messages().collect::<Vec<_>>());
+        assert_eq!(
+            with_conns.messages().collect::<Result<Vec<_>, _>>().expect("own bytes"),
+            two_messages().collect::<Vec<_>>()
+        );
         assert_eq!(with_conns.senders().collect::<Vec<_>>(), [(ConnId(7), ""), (ConnId::NONE, "")]);
         let without_senders = ChannelBatch::read(&mut r).expect("own bytes");
         assert_eq!(without_senders.senders().collect::<Vec<_>>(), [(ConnId::NONE, ""); 2]);
@@ -382,7 +399,10 @@ mod tests {
         let original_hash = wk_types::hash::hash_payload(b"hi");
         let changed = encode_with_original_hash(&message, Some(original_hash));
         assert_eq!(message.encoded_len() + ORIGINAL_HASH_BYTES, changed.len());
-        assert_eq!((Message::decode(&changed), original_payload_hash(&message, &changed)), (Ok(message), Some(original_hash)));
+        assert_eq!(
+            (Message::decode(&changed), original_payload_hash(&message, &changed)),
+            (Ok(message), Some(original_hash))
+        );
         let plain = encode_with_original_hash(&message, None);
         assert_eq!((&plain, original_payload_hash(&message, &plain)), (&encode_message(&message), None));
         let hex: String = encode_row(0x0102, &changed).iter().map(|b| format!("{b:02x}")).collect();
@@ -392,12 +412,16 @@ mod tests {
     #[test]
     fn edited_message_stores_original_hash_and_last_edit() {
         let (message, original_hash) = (sample(b"ho"), wk_types::hash::hash_payload(b"hi"));
-        let edit = EditInfo { version: 2, time_ms: 1_789_300_800_000, request_hash: 9, change: MessageChange::Unspecified };
+        let edit =
+            EditInfo { version: 2, time_ms: 1_789_300_800_000, request_hash: 9, change: MessageChange::Unspecified };
         let mut edited = BytesMut::from(&encode_with_original_hash(&message, Some(original_hash))[..]);
         assert_eq!(EditInfo::read(&edited[message.encoded_len()..]), None, "a hook is no editor");
         edit.encode(&mut edited);
         assert_eq!(edited.len(), message.encoded_len() + ORIGINAL_HASH_BYTES + EDIT_INFO_BYTES_MAX - 1);
-        assert_eq!((Message::decode(&edited), original_payload_hash(&message, &edited)), (Ok(message), Some(original_hash)));
+        assert_eq!(
+            (Message::decode(&edited), original_payload_hash(&message, &edited)),
+            (Ok(message), Some(original_hash))
+        );
         let (row, mut reply) = (encode_row(0x0102, &edited), BytesMut::new());
         StoredMessage::encode_from_row(&mut reply, 4, &row);
         assert_eq!(

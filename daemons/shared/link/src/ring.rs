@@ -1,7 +1,8 @@
-//! Sending end of a link, as a state machine without I/O: it holds the unfinished items for a slot, and decides what to send next.
+//! Sending end of a link, as a state machine without I/O: it holds the unfinished items for a slot, and decides what to
+//! send next.
 //!
-//! States of an entry: *waiting* (position at or above `next`), *sent*, *received* (by the receiver), *done* (settled, or received if that is
-//! enough). Done entries are removed from the front.
+//! States of an entry: *waiting* (position at or above `next`), *sent*, *received* (by the receiver), *done* (settled,
+//! or received if that is enough). Done entries are removed from the front.
 //!
 //! INVARIANT: `base <= received + 1 <= next <= base + entries.len()` for the current stream, see [`Ring::check`].
 
@@ -25,7 +26,8 @@ pub use window::Window;
 
 use poison::SUSPECT_GROUP_SIZE;
 
-/// Position of an item on a link, from 1. One run of a sender never uses a position twice. 0: an item outside the ring (of a preamble).
+/// Position of an item on a link, from 1. One run of a sender never uses a position twice. 0: an item outside the ring
+/// (of a preamble).
 pub type Position = u64;
 
 /// Condition for an item to be done and removed.
@@ -33,7 +35,8 @@ pub type Position = u64;
 pub enum Keep {
     /// Done when the receiver has the item. If the receiver dies, losing the item does little harm.
     UntilReceived,
-    /// Like [`Keep::UntilReceived`], but a response to a client waits for the item, so the receiver confirms it at once.
+    /// Like [`Keep::UntilReceived`], but a response to a client waits for the item, so the receiver confirms it at
+    /// once.
     UntilConfirmed,
     /// Done when the item is settled: its outcome survives the death of the receiver.
     UntilSettled,
@@ -57,7 +60,8 @@ pub struct Outgoing {
 pub enum Restart {
     /// The same run as on the previous stream.
     NotRestarted,
-    /// A new run. No item of this link caused the end of the previous one: it drained, or died of an item of another sender.
+    /// A new run. No item of this link caused the end of the previous one: it drained, or died of an item of another
+    /// sender.
     Blameless,
     /// A new run. The previous one died. The value is the position of the item that it was handling, if known.
     AfterCrash(Option<Position>),
@@ -66,7 +70,8 @@ pub enum Restart {
 /// A batch asks for a report only when at least this many items are in flight. A quiet link then needs few reports.
 /// On a busy link the reports return the credit, which determines how many items are collected into one batch.
 const REPORT_THRESHOLD_ITEMS: usize = 8;
-/// Size of the items that can be in flight before a batch asks for a report, see [`REPORT_THRESHOLD_ITEMS`]. Unit: bytes.
+/// Size of the items that can be in flight before a batch asks for a report, see [`REPORT_THRESHOLD_ITEMS`]. Unit:
+/// bytes.
 const REPORT_THRESHOLD_BYTES: usize = 16 << 10;
 
 /// RECVACK items wait briefly for further items, unless this many of them are waiting.
@@ -217,7 +222,8 @@ impl Ring {
         Some((item, self.finish(position)))
     }
 
-    /// Removes unsent items whose kind the receiver does not support. Waiting would not help, because a restart runs the same release.
+    /// Removes unsent items whose kind the receiver does not support. Waiting would not help, because a restart runs
+    /// the same release.
     pub fn remove_unsupported(&mut self, supported: Kinds) -> Vec<(Outgoing, Completion)> {
         let mut removed: Vec<Position> = (self.next..self.end()).collect();
         removed.retain(|position| self.entry(*position).is_some_and(|entry| !supported.contains(entry.kind)));
@@ -261,8 +267,9 @@ impl Ring {
         self.base
     }
 
-    /// Begins a stream. `received` is the highest position that this run of the receiver has. Items that an earlier run had not settled are sent
-    /// again. If an item has crashed the receiver repeatedly, it is removed from the ring and returned.
+    /// Begins a stream. `received` is the highest position that this run of the receiver has. Items that an earlier run
+    /// had not settled are sent again. If an item has crashed the receiver repeatedly, it is removed from the ring and
+    /// returned.
     pub fn on_stream(&mut self, received: Position, restart: Restart) -> Option<PoisonedEntry> {
         self.in_flight.clear();
         self.bytes_since_request = 0;
@@ -315,7 +322,8 @@ impl Ring {
         if first >= self.end() {
             return None;
         }
-        let items_max = if first <= self.last_suspect { self.suspect_group_size.min(self.window.items) } else { self.window.items };
+        let items_max =
+            if first <= self.last_suspect { self.suspect_group_size.min(self.window.items) } else { self.window.items };
         let last_max = if first <= self.last_suspect { self.last_suspect } else { Position::MAX };
         if self.base <= self.last_suspect && self.has_suspect_in_flight(first) {
             return None;
@@ -324,7 +332,11 @@ impl Ring {
         let mut gap_offset = None;
         let mut count: u32 = 0;
         let mut position = first;
-        while position < self.end() && position <= last_max && (count as usize) < items_max && items.len() < BATCH_BYTES_MAX {
+        while position < self.end()
+            && position <= last_max
+            && (count as usize) < items_max
+            && items.len() < BATCH_BYTES_MAX
+        {
             let was_sent = position <= self.highest_sent;
             let Some(entry) = self.entry(position) else { break };
             if entry.done {
@@ -362,7 +374,8 @@ impl Ring {
         wants_report
     }
 
-    /// Applies a report of the receiver. `done` gets the notifications for the owner. For an item that failed, the channel of its waiter is dropped.
+    /// Applies a report of the receiver. `done` gets the notifications for the owner. For an item that failed, the
+    /// channel of its waiter is dropped.
     pub fn on_report(&mut self, report: &Report, done: &mut Vec<Completion>) {
         for &position in &report.failed {
             if let Some(entry) = self.entry(position)

@@ -2,7 +2,8 @@
 //!
 //! States of a bucket during a move (`docs/links-and-moves.md` §8):
 //! 1. *open*: items go to the old owner.
-//! 2. *held*: new items wait here while the old owner settles the earlier ones. Before the first table every bucket is held.
+//! 2. *held*: new items wait here while the old owner settles the earlier ones. Before the first table every bucket is
+//!    held.
 //! 3. *open* again: the waiting items go to the new owner, in order.
 //!
 //! INVARIANT: an item never overtakes an earlier one of its bucket, whichever process owns the bucket.
@@ -46,8 +47,8 @@ pub enum ResponseValidity {
     Valid,
     /// Valid, but the key is moving, so the next owner must be informed.
     Moving,
-    /// Invalid: the process no longer owns the key, perhaps because its node is down. The next owner decides again about everything that was not
-    /// settled.
+    /// Invalid: the process no longer owns the key, perhaps because its node is down. The next owner decides again
+    /// about everything that was not settled.
     Stale,
 }
 
@@ -55,8 +56,8 @@ pub enum ResponseValidity {
 pub(crate) type WaitingItem = (Outgoing, Completion, bool);
 
 impl Routes<WaitingItem> {
-    /// Takes over the items of a receiver that will not return. Items for the owners of buckets wait here, before newer ones. Returns the items that
-    /// were for this receiver only.
+    /// Takes over the items of a receiver that will not return. Items for the owners of buckets wait here, before newer
+    /// ones. Returns the items that were for this receiver only.
     pub(crate) fn reclaim_from(&mut self, ring: &mut Ring) -> Vec<(Outgoing, Completion)> {
         self.prepend_waiting(ring.take_routed().into_iter().map(|waiting| (waiting.0.bucket, waiting)));
         ring.clear()
@@ -83,7 +84,8 @@ impl<T> Default for Routes<T> {
 }
 
 impl<T> Routes<T> {
-    /// Applies a table. Returns the items that no longer wait, with their owner, in the order in which they were pushed.
+    /// Applies a table. Returns the items that no longer wait, with their owner, in the order in which they were
+    /// pushed.
     pub(crate) fn apply_table(&mut self, table: &Table, pool: Daemon) -> Vec<(ProcessAddr, T)> {
         self.has_table = table.epoch > 0;
         let mut moving = [false; BUCKETS as usize];
@@ -113,7 +115,8 @@ impl<T> Routes<T> {
     }
 
     /// Returns the validity of a response from `addr` about keys of this bucket.
-    /// Before the first table every response is valid, because it can only be for an item that was sent before a handover.
+    /// Before the first table every response is valid, because it can only be for an item that was sent before a
+    /// handover.
     pub(crate) fn response_validity(&self, addr: ProcessAddr, bucket: Bucket) -> ResponseValidity {
         match self.has_table {
             true if self.owner(bucket) != Some(addr) => ResponseValidity::Stale,
@@ -197,7 +200,8 @@ mod tests {
         let staying = Bucket::all().find(|b| !routes.held().contains(*b)).expect("half of them stay");
         assert_eq!(routes.active_owner(staying), Some(ProcessAddr::local(0)));
         assert_eq!((routes.active_owner(moving), routes.owner(moving)), (None, Some(ProcessAddr::local(0))));
-        let validities = |slot| [staying, moving].map(|bucket| routes.response_validity(ProcessAddr::local(slot), bucket));
+        let validities =
+            |slot| [staying, moving].map(|bucket| routes.response_validity(ProcessAddr::local(slot), bucket));
         assert_eq!(
             (validities(0), validities(1)),
             ([ResponseValidity::Valid, ResponseValidity::Moving], [ResponseValidity::Stale; 2]),
@@ -211,8 +215,9 @@ mod tests {
     }
 
     proptest! {
-        /// Items of a bucket are returned in the order in which they were added, each exactly once, whatever tables arrive. While one owner still has
-        /// old items of a bucket, no other owner gets new ones. (A table changes an owner only after the held step.)
+        /// Items of a bucket are returned in the order in which they were added, each exactly once, whatever tables
+        /// arrive. While one owner still has old items of a bucket, no other owner gets new ones. (A table changes an
+        /// owner only after the held step.)
         #[test]
         fn order_within_a_bucket_is_preserved(steps in prop::collection::vec((0u8..4, 0u16..6, 1u16..5), 1..120)) {
             let mut routes = Routes::default();
@@ -234,7 +239,8 @@ mod tests {
                     // A move begins, or the current one is cancelled.
                     2 => next = if next.is_empty() && !slots.is_empty() { (0..size).collect() } else { Vec::new() },
                     // The move is completed, or the first table arrives.
-                    _ => slots = if slots.is_empty() { (0..size).collect() } else if next.is_empty() { slots } else { std::mem::take(&mut next) },
+                    _ => slots = if slots.is_empty() { (0..size)
+                        .collect() } else if next.is_empty() { slots } else { std::mem::take(&mut next) },
                 }
                 for (owner, (n, item)) in routes.apply_table(&table(&slots, &next), POOL) {
                     prop_assert_eq!(Some(owner.slot()), wk_types::owner_slot(bucket(n), &slots));

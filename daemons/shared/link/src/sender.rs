@@ -1,4 +1,5 @@
-//! Sending ends of all links to one kind of daemon. Items are routed by bucket, and each receiver has its own task (module `stream`).
+//! Sending ends of all links to one kind of daemon. Items are routed by bucket, and each receiver has its own task
+//! (module `stream`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,9 +32,11 @@ const RING_BYTES_DEFAULT: usize = 64 << 20;
 
 /// Items that a new run of a receiver must get before the items of the ring.
 pub trait Preamble: Send + Sync {
-    /// Returns the items for the receiver at this address, in order. Called when its stream is open, before anything else is sent.
+    /// Returns the items for the receiver at this address, in order. Called when its stream is open, before anything
+    /// else is sent.
     fn items(&self, to: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)>;
-    /// Returns the items that a new owner needs before buckets move to it. Called after the sending of items for these buckets has stopped.
+    /// Returns the items that a new owner needs before buckets move to it. Called after the sending of items for these
+    /// buckets has stopped.
     fn items_for_move(&self, to: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let _ = to;
         Vec::new()
@@ -54,8 +57,8 @@ pub struct LinkHooks {
     pub preamble: Option<Arc<dyn Preamble>>,
     /// Called for items that are done.
     pub on_done: OnDone,
-    /// Called for items that will never be done: they were meant for one receiver that will not return, or it does not support their kind. Without
-    /// this callback, [`LinkHooks::on_done`] is called for them.
+    /// Called for items that will never be done: they were meant for one receiver that will not return, or it does not
+    /// support their kind. Without this callback, [`LinkHooks::on_done`] is called for them.
     pub on_lost: Option<OnLost>,
     /// Storage for items that have crashed a receiver twice. `None`: they are not stored.
     pub quarantine: Option<Quarantine>,
@@ -119,7 +122,8 @@ pub struct LinkSetConfig {
     pub incarnation: Incarnation,
     /// [`LinkSet::is_congested`] returns true when a ring has this many items.
     pub ring_items_max: usize,
-    /// [`LinkSet::is_congested`] returns true when a ring has items of this size. For other nodes it is at least 64 MiB. Unit: bytes.
+    /// [`LinkSet::is_congested`] returns true when a ring has items of this size. For other nodes it is at least 64
+    /// MiB. Unit: bytes.
     pub ring_bytes_max: usize,
     /// Credit of each link.
     pub window: Window,
@@ -128,13 +132,22 @@ pub struct LinkSetConfig {
 impl LinkSetConfig {
     /// Creates settings with the usual limits for each link: 65,536 items or 64 MiB.
     pub fn new(target: Daemon, instance: InstanceName, incarnation: Incarnation) -> Self {
-        Self { target, instance, incarnation, ring_items_max: 65_536, ring_bytes_max: RING_BYTES_DEFAULT, window: Window::default() }
+        Self {
+            target,
+            instance,
+            incarnation,
+            ring_items_max: 65_536,
+            ring_bytes_max: RING_BYTES_DEFAULT,
+            window: Window::default(),
+        }
     }
 
-    /// Returns the addresses of the receivers in a table that this process connects to. Plugin hosts connect only to workers on their own node.
+    /// Returns the addresses of the receivers in a table that this process connects to. Plugin hosts connect only to
+    /// workers on their own node.
     fn reachable_addrs(&self, table: &Table) -> BTreeSet<ProcessAddr> {
         let local_only = [self.instance.daemon, self.target].contains(&Daemon::PluginHost);
-        let is_reachable = |addr: &ProcessAddr| table.is_active_on(self.target, addr.node()) && (addr.is_local() || !local_only);
+        let is_reachable =
+            |addr: &ProcessAddr| table.is_active_on(self.target, addr.node()) && (addr.is_local() || !local_only);
         table.addrs(self.target).into_iter().filter(is_reachable).collect()
     }
 }
@@ -189,9 +202,15 @@ impl std::fmt::Debug for LinkSet {
 }
 
 impl LinkSet {
-    /// Starts to follow the node table and to connect to every process of the target. Must be called inside a tokio runtime. The tasks end with
-    /// `stop`.
-    pub fn start(config: LinkSetConfig, table: TableWatch, hooks: LinkHooks, tasks: &TaskTracker, stop: CancellationToken) -> Self {
+    /// Starts to follow the node table and to connect to every process of the target. Must be called inside a tokio
+    /// runtime. The tasks end with `stop`.
+    pub fn start(
+        config: LinkSetConfig,
+        table: TableWatch,
+        hooks: LinkHooks,
+        tasks: &TaskTracker,
+        stop: CancellationToken,
+    ) -> Self {
         Self::resume(SenderHandover::default(), config, table, hooks, tasks, stop)
     }
 
@@ -210,23 +229,33 @@ impl LinkSet {
         let item_done = Notify::new();
         let common_kinds = AtomicU64::new(0);
         let cluster_node_id = AtomicU16::new(0);
-        let shared =
-            Arc::new(Shared { config, routing, table, hooks, tasks: tracker, stop, moving, item_done, common_kinds, cluster_node_id });
+        let shared = Arc::new(Shared {
+            config,
+            routing,
+            table,
+            hooks,
+            tasks: tracker,
+            stop,
+            moving,
+            item_done,
+            common_kinds,
+            cluster_node_id,
+        });
         shared.restore_links(handover);
         shared.apply_table();
         tasks.spawn(moves::follow_table(Arc::clone(&shared)));
         Self { shared }
     }
 
-    /// Sends an item to the owner of `bucket`. While the bucket moves, the item waits for its next owner, and there is no ticket. The done callback
-    /// gets `token`; 0: no token.
+    /// Sends an item to the owner of `bucket`. While the bucket moves, the item waits for its next owner, and there is
+    /// no ticket. The done callback gets `token`; 0: no token.
     pub fn push(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
         self.push_to_owner(Outgoing { bucket, kind, body, keep }, completion, Link::push_routed)
     }
 
-    /// Like [`LinkSet::push`], but the item can wait until [`LinkSet::flush`]. So a thread outside the runtime wakes the runtime only once for many
-    /// items.
+    /// Like [`LinkSet::push`], but the item can wait until [`LinkSet::flush`]. So a thread outside the runtime wakes
+    /// the runtime only once for many items.
     pub fn push_buffered(&self, bucket: Bucket, kind: Kind, body: Bytes, keep: Keep, token: u64) -> Option<Ticket> {
         let completion = if token == 0 { Completion::Ignore } else { Completion::Token(token) };
         self.push_to_owner(Outgoing { bucket, kind, body, keep }, completion, Link::buffer_routed)
@@ -238,7 +267,8 @@ impl LinkSet {
         routing.links.values().filter(|link| link.ring.lock().can_send()).for_each(|link| link.wake.notify_one());
     }
 
-    /// Like [`LinkSet::push`], but returns a oneshot channel. It completes when the item is done, and fails when the item can never be done.
+    /// Like [`LinkSet::push`], but returns a oneshot channel. It completes when the item is done, and fails when the
+    /// item can never be done.
     pub fn push_to_owner_acked(&self, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.push_to_owner(item, Completion::Waiter(sender), Link::push_routed);
@@ -284,7 +314,8 @@ impl LinkSet {
     }
 
     /// Sends an item to the process at an address and returns a oneshot channel.
-    /// The channel completes when the item is done or the process will not return. It fails when the process does not support this kind of item.
+    /// The channel completes when the item is done or the process will not return. It fails when the process does not
+    /// support this kind of item.
     pub fn push_to_acked(&self, addr: ProcessAddr, item: Outgoing) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.push_with_completion(addr, item, Completion::Waiter(sender));
@@ -295,15 +326,16 @@ impl LinkSet {
         let link = self.shared.get_or_open_link(addr);
         let ticket = link.push(item, completion);
         if link.gone.load(Ordering::Relaxed) {
-            // The receiver is gone, for example a gateway whose node is down. Remove the item now, because no later table would.
+            // The receiver is gone, for example a gateway whose node is down. Remove the item now, because no later
+            // table would.
             let removed = link.clear_if_gone();
             self.shared.notify_lost(link.with_addr(removed).collect());
         }
         ticket
     }
 
-    /// Settles an item that the caller knows to be done, so that it is not sent again. Returns true if it was not done before. The done callback is
-    /// not called.
+    /// Settles an item that the caller knows to be done, so that it is not sent again. Returns true if it was not done
+    /// before. The done callback is not called.
     pub fn settle(&self, ticket: Ticket) -> bool {
         let link = self.shared.routing.read().links.get(&ProcessAddr::from_raw(ticket.raw_addr)).cloned();
         link.is_some_and(|link| {
@@ -332,7 +364,8 @@ impl LinkSet {
         self.addrs().into_iter().filter(|addr| addr.is_local()).map(ProcessAddr::slot).collect()
     }
 
-    /// Returns the process to which items of a bucket are sent now. `None`: there is none, it is not known yet, or the bucket moves.
+    /// Returns the process to which items of a bucket are sent now. `None`: there is none, it is not known yet, or the
+    /// bucket moves.
     #[must_use]
     pub fn owner(&self, bucket: Bucket) -> Option<ProcessAddr> {
         self.shared.routing.read().routes.active_owner(bucket)
@@ -343,7 +376,8 @@ impl LinkSet {
         self.shared.routing.read().routes.response_validity(from, bucket)
     }
 
-    /// True when every process of the target has announced this kind. An item of a kind that its receiver does not support is lost.
+    /// True when every process of the target has announced this kind. An item of a kind that its receiver does not
+    /// support is lost.
     pub fn supports(&self, kind: Kind) -> bool {
         Kinds::from_bits(self.shared.common_kinds.load(Ordering::Relaxed)).contains(kind)
     }
@@ -378,8 +412,10 @@ impl LinkSet {
 
 impl Link {
     fn is_full(&self, config: &LinkSetConfig) -> bool {
-        // `LagDetector` detects a slow network only after items have waited in the ring for 20 s, so a ring to another node needs room for them.
-        let bytes_max = if self.addr.is_local() { config.ring_bytes_max } else { config.ring_bytes_max.max(RING_BYTES_DEFAULT) };
+        // `LagDetector` detects a slow network only after items have waited in the ring for 20 s, so a ring to another
+        // node needs room for them.
+        let bytes_max =
+            if self.addr.is_local() { config.ring_bytes_max } else { config.ring_bytes_max.max(RING_BYTES_DEFAULT) };
         let ring = self.ring.lock();
         ring.len() >= config.ring_items_max || ring.bytes() >= bytes_max
     }
@@ -390,14 +426,18 @@ impl Link {
         Ticket { raw_addr: self.addr.to_raw(), position }
     }
 
-    /// Removes all items if the receiver is still gone. If it has returned meanwhile, the items stay and are sent to it.
+    /// Removes all items if the receiver is still gone. If it has returned meanwhile, the items stay and are sent to
+    /// it.
     fn clear_if_gone(&self) -> Vec<(Outgoing, Completion)> {
         let mut ring = self.ring.lock();
         if self.gone.load(Ordering::Relaxed) { ring.clear() } else { Vec::new() }
     }
 
     /// Adds the address to items that the receiver will never settle.
-    fn with_addr(&self, items: Vec<(Outgoing, Completion)>) -> impl Iterator<Item = (ProcessAddr, Outgoing, Completion)> {
+    fn with_addr(
+        &self,
+        items: Vec<(Outgoing, Completion)>,
+    ) -> impl Iterator<Item = (ProcessAddr, Outgoing, Completion)> {
         let addr = self.addr;
         items.into_iter().map(move |(item, completion)| (addr, item, completion))
     }
@@ -421,8 +461,10 @@ impl Shared {
             return Arc::clone(link);
         }
         let mut routing = self.routing.write();
-        let link =
-            routing.links.entry(addr).or_insert_with(|| self.open_link(addr, LastReceiver::default(), Ring::new(self.config.window)));
+        let link = routing
+            .links
+            .entry(addr)
+            .or_insert_with(|| self.open_link(addr, LastReceiver::default(), Ring::new(self.config.window)));
         Arc::clone(link)
     }
 
@@ -446,7 +488,8 @@ impl Shared {
         link
     }
 
-    /// True when the receiver at an address will not return. Before the first table that is unknown, and the result is false.
+    /// True when the receiver at an address will not return. Before the first table that is unknown, and the result is
+    /// false.
     fn is_gone(&self, table: &Table, addr: ProcessAddr) -> bool {
         table.epoch > 0 && !table.is_expected_active(self.config.target, addr)
     }

@@ -1,22 +1,26 @@
 //! Assigns the buckets of a worker pool to its slots, and changes the assignment under load.
 //! The *assignment* of a pool is the set of slots that own buckets.
 //!
-//! [`Assignments::advance`] compares the assignment of a pool with its desired slots. If they differ, and every daemon concerned is Ready, the buckets move in
-//! three steps. Each step is a new epoch, and begins when every process with links has applied the previous one:
+//! [`Assignments::advance`] compares the assignment of a pool with its desired slots. If they differ, and every daemon
+//! concerned is Ready, the buckets move in three steps. Each step is a new epoch, and begins when every process with
+//! links has applied the previous one:
 //!
-//! 1. *hold*: senders hold new items of the moving buckets back, and wait until the old owners have settled the items in flight;
-//! 2. *drain*: old owners finish their remaining work (distribution, cursors), and gateways announce their sessions to the next owners;
+//! 1. *hold*: senders hold new items of the moving buckets back, and wait until the old owners have settled the items
+//!    in flight;
+//! 2. *drain*: old owners finish their remaining work (distribution, cursors), and gateways announce their sessions to
+//!    the next owners;
 //! 3. *switch*: the new assignment applies, and senders send the held items to the new owners.
 //!
-//! A step that takes too long is cancelled: the held items go to the old owners, and the move is retried later. A process that dies during a move
-//! restarts as the old owner, so items never bypass it. One pool moves at a time.
+//! A step that takes too long is cancelled: the held items go to the old owners, and the move is retried later. A
+//! process that dies during a move restarts as the old owner, so items never bypass it. One pool moves at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use wk_types::Daemon;
 
-/// Maximum time for which buckets are held during a move. It is well below the deadline of a SEND (5 s), so that no client notices.
+/// Maximum time for which buckets are held during a move. It is well below the deadline of a SEND (5 s), so that no
+/// client notices.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause before a cancelled move is retried.
 pub const MOVE_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -45,7 +49,8 @@ pub struct DesiredSlots<S> {
     pub ready: bool,
 }
 
-/// Result of [`Assignments::advance`]. Every result except [`MoveProgress::Unchanged`] requires a new node table, with a new epoch.
+/// Result of [`Assignments::advance`]. Every result except [`MoveProgress::Unchanged`] requires a new node table, with
+/// a new epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MoveProgress {
     /// Nothing changed.
@@ -113,7 +118,8 @@ impl<S: Clone + PartialEq> Assignments<S> {
         self.owners.insert(pool, slots);
     }
 
-    /// Cancels a move to these slots that a previous host had begun. The move is retried when all instances have applied the cancellation.
+    /// Cancels a move to these slots that a previous host had begun. The move is retried when all instances have
+    /// applied the cancellation.
     pub fn cancel_move(&mut self, now: Duration, pool: Daemon, target: S) {
         self.current_move = Some(BucketMove { pool, target, step: MoveStep::Backoff { until: now } });
     }
@@ -123,7 +129,8 @@ impl<S: Clone + PartialEq> Assignments<S> {
         self.current_move.as_ref().map(|s| (s.pool, &s.target))
     }
 
-    /// Assignment of a pool after the current move, and whether the move is in its second step, where nothing is sent any more.
+    /// Assignment of a pool after the current move, and whether the move is in its second step, where nothing is sent
+    /// any more.
     pub fn next_slots(&self, pool: Daemon) -> Option<(&S, bool)> {
         let current_move = self.current_move.as_ref().filter(|s| s.pool == pool)?;
         match current_move.step {
@@ -133,7 +140,8 @@ impl<S: Clone + PartialEq> Assignments<S> {
         }
     }
 
-    /// Time at which [`Self::advance`] must be called even if nothing happens. For `epoch_applied`, see [`NodeState::epoch_applied`].
+    /// Time at which [`Self::advance`] must be called even if nothing happens. For `epoch_applied`, see
+    /// [`NodeState::epoch_applied`].
     pub fn deadline(&self, epoch_applied: bool) -> Option<Duration> {
         match self.current_move.as_ref()?.step {
             MoveStep::Hold { until } | MoveStep::Drain { until } => Some(until),
@@ -162,7 +170,9 @@ impl<S: Clone + PartialEq> Assignments<S> {
                 self.current_move = None;
                 return self.begin_move(node, desired);
             }
-            MoveStep::Hold { .. } | MoveStep::Drain { .. } | MoveStep::Backoff { .. } => return MoveProgress::Unchanged,
+            MoveStep::Hold { .. } | MoveStep::Drain { .. } | MoveStep::Backoff { .. } => {
+                return MoveProgress::Unchanged;
+            }
         }
         MoveProgress::Changed
     }
@@ -179,7 +189,8 @@ impl<S: Clone + PartialEq> Assignments<S> {
                 return MoveProgress::Changed;
             }
             if ready && !node.quiescing {
-                self.current_move = Some(BucketMove { pool, target: slots, step: MoveStep::Hold { until: node.now + MOVE_TIMEOUT } });
+                self.current_move =
+                    Some(BucketMove { pool, target: slots, step: MoveStep::Hold { until: node.now + MOVE_TIMEOUT } });
                 return MoveProgress::Changed;
             }
         }
@@ -211,16 +222,26 @@ mod tests {
     #[test]
     fn each_step_waits_until_the_epoch_is_applied() {
         let mut assignments = assignments();
-        assert_eq!(assignments.advance(state_at(0, true), [DesiredSlots { ready: false, ..desired(USER, 2) }]), MoveProgress::Unchanged);
+        assert_eq!(
+            assignments.advance(state_at(0, true), [DesiredSlots { ready: false, ..desired(USER, 2) }]),
+            MoveProgress::Unchanged
+        );
         assert_eq!(assignments.advance(state_at(0, true), [desired(USER, 2)]), MoveProgress::Changed);
         assert_eq!((assignments.next_slots(USER), assignments.next_slots(PUSH)), (Some((&2, false)), None));
         assert_eq!(assignments.advance(state_at(1, false), [desired(USER, 2)]), MoveProgress::Unchanged);
-        assert_eq!((assignments.advance(state_at(2, true), []), assignments.next_slots(USER)), (MoveProgress::Changed, Some((&2, true))));
+        assert_eq!(
+            (assignments.advance(state_at(2, true), []), assignments.next_slots(USER)),
+            (MoveProgress::Changed, Some((&2, true)))
+        );
         assert_eq!(
             (assignments.advance(state_at(3, true), []), assignments.next_slots(USER), assignments.get(USER)),
             (MoveProgress::Changed, None, Some(&2))
         );
-        assert_eq!(assignments.advance(state_at(4, true), [desired(USER, 2)]), MoveProgress::Unchanged, "it is what is wanted");
+        assert_eq!(
+            assignments.advance(state_at(4, true), [desired(USER, 2)]),
+            MoveProgress::Unchanged,
+            "it is what is wanted"
+        );
     }
 
     #[test]
@@ -231,7 +252,10 @@ mod tests {
             (assignments.deadline(false), assignments.advance(state_at(1_999, false), [])),
             (Some(MOVE_TIMEOUT), MoveProgress::Unchanged)
         );
-        assert_eq!((assignments.advance(state_at(2_000, false), []), assignments.next_slots(USER)), (MoveProgress::Cancelled(USER), None));
+        assert_eq!(
+            (assignments.advance(state_at(2_000, false), []), assignments.next_slots(USER)),
+            (MoveProgress::Cancelled(USER), None)
+        );
         assert_eq!((assignments.deadline(false), assignments.pending_move()), (None, Some((USER, &2))));
         assert_eq!(assignments.advance(state_at(2_600, false), [desired(USER, 2)]), MoveProgress::Unchanged);
         assert_eq!(
@@ -246,16 +270,23 @@ mod tests {
         assignments.advance(state_at(0, false), [desired(USER, 2)]);
         assert_eq!(assignments.advance(NodeState { quiescing: true, ..state_at(1, false) }, []), MoveProgress::Changed);
         assert_eq!((assignments.pending_move(), assignments.get(USER)), (None, Some(&1)));
-        assert_eq!(assignments.advance(NodeState { quiescing: true, ..state_at(1, true) }, [desired(USER, 2)]), MoveProgress::Unchanged);
-        assert_eq!(assignments.advance(NodeState { admitted: false, ..state_at(1, false) }, [desired(USER, 2)]), MoveProgress::Changed);
+        assert_eq!(
+            assignments.advance(NodeState { quiescing: true, ..state_at(1, true) }, [desired(USER, 2)]),
+            MoveProgress::Unchanged
+        );
+        assert_eq!(
+            assignments.advance(NodeState { admitted: false, ..state_at(1, false) }, [desired(USER, 2)]),
+            MoveProgress::Changed
+        );
         assert_eq!(assignments.get(USER), Some(&2));
     }
 
     proptest! {
-        /// Desired slots change and processes agree late, in any order. One pool moves at a time, an assignment changes only after all have agreed to both
-        /// steps, and in the end the assignments are the desired ones.
+        /// Desired slots change and processes agree late, in any order. One pool moves at a time, an assignment changes
+        /// only after all have agreed to both steps, and in the end the assignments are the desired ones.
         #[test]
-        fn assignments_converge_to_desired_slots(steps in prop::collection::vec((any::<bool>(), 1u16..4, 1u16..4, 1u64..900), 1..80)) {
+        fn assignments_converge_to_desired_slots(steps in prop::collection::vec((any::<bool>(), 1u16..4, 1u16..4,
+            1u64..900), 1..80)) {
             let mut assignments = assignments();
             let mut now = 0;
             let mut wanted_slots = [(USER, 1), (PUSH, 1)];
@@ -263,13 +294,16 @@ mod tests {
             for (epoch_applied, user, push, ms) in steps.into_iter().chain(std::iter::repeat_n((true, 2, 3, 700), 20)) {
                 now += ms;
                 wanted_slots = [(USER, user), (PUSH, push)];
-                let (before, held) = (assignments.clone(), assignments.pending_move().and_then(|(pool, _)| assignments.next_slots(pool)).is_some());
-                assignments.advance(state_at(now, epoch_applied), wanted_slots.map(|(pool, slots)| desired(pool, slots)));
+                let (before, held) = (assignments.clone(),
+                    assignments.pending_move().and_then(|(pool, _)| assignments.next_slots(pool)).is_some());
+                assignments.advance(state_at(now, epoch_applied),
+                    wanted_slots.map(|(pool, slots)| desired(pool, slots)));
                 applied_steps = if held { applied_steps + u32::from(epoch_applied) } else { 0 };
                 for pool in [USER, PUSH] {
                     if assignments.get(pool) != before.get(pool) {
                         prop_assert!(applied_steps >= 2, "{before:?} {assignments:?}");
-                        prop_assert_eq!(before.next_slots(pool).map(|(target, held)| (Some(target), held)), Some((assignments.get(pool), true)));
+                        prop_assert_eq!(before.next_slots(pool).map(|(target, held)| (Some(target), held)),
+                            Some((assignments.get(pool), true)));
                     }
                 }
             }

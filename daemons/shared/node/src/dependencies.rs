@@ -42,7 +42,10 @@ mod tests {
     #[test]
     fn dependencies_start_earlier() {
         for (index, daemon) in Daemon::ALL.into_iter().enumerate() {
-            assert!(dependencies(daemon).iter().all(|dependency| Daemon::ALL[..index].contains(dependency)), "{daemon}");
+            assert!(
+                dependencies(daemon).iter().all(|dependency| Daemon::ALL[..index].contains(dependency)),
+                "{daemon}"
+            );
         }
     }
 }

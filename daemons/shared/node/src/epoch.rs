@@ -21,7 +21,8 @@ impl EpochFile {
     /// Returns the last epoch that was published; 0: none.
     ///
     /// # Errors
-    /// The file exists but does not hold a number. Guessing is not safe, because the cluster would refuse a lower epoch.
+    /// The file exists but does not hold a number. Guessing is not safe, because the cluster would refuse a lower
+    /// epoch.
     pub fn last(&self) -> io::Result<u64> {
         match fs::read_to_string(&self.path) {
             Ok(text) => text.trim().parse::<u64>().map_err(io::Error::other),

@@ -1,6 +1,7 @@
 //! Rules of a node: its daemons, their start order, and the node table through which they find each other.
 //!
-//! The *host* of a node is the supervisor, or the cluster daemon if systemd runs the daemons. Both use this crate, so they apply the same rules:
+//! The *host* of a node is the supervisor, or the cluster daemon if systemd runs the daemons. Both use this crate, so
+//! they apply the same rules:
 //! - which daemon requires which ([`dependencies`]);
 //! - when a daemon is activated and clients are admitted ([`rules`]);
 //! - how buckets move between the slots of a pool ([`assignment`]);

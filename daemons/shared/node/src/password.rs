@@ -9,7 +9,8 @@ use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 
-/// Characters that are not easily confused. There are 32, which divides 256, so a random byte selects each with equal probability.
+/// Characters that are not easily confused. There are 32, which divides 256, so a random byte selects each with equal
+/// probability.
 const ALPHABET: &[u8; 32] = b"abcdefghijkmnpqrstuvwxyz23456789";
 /// Number of groups in a generated password. Each has four characters; together they have 80 bits.
 const GROUPS: usize = 4;
@@ -60,7 +61,8 @@ impl PasswordFile {
     }
 }
 
-/// Replaces the file at `path` by one with this line. A crash leaves either the old or the new file intact. Only the user of the node can read it.
+/// Replaces the file at `path` by one with this line. A crash leaves either the old or the new file intact. Only the
+/// user of the node can read it.
 ///
 /// # Errors
 /// The folder cannot be written.

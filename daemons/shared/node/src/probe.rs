@@ -1,18 +1,21 @@
 //! Decides whether a daemon hangs, after another daemon reported that it makes no progress.
-//! The host (supervisor or cluster daemon) sends it a series of health checks, called a *probe*. This module evaluates the results.
+//! The host (supervisor or cluster daemon) sends it a series of health checks, called a *probe*. This module evaluates
+//! the results.
 
 use std::time::Duration;
 
 /// Timeout of one check.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of unanswered checks that prove a hang. One response proves that the daemon lives. Why: `docs/supervisor.md` §4.
+/// Number of unanswered checks that prove a hang. One response proves that the daemon lives. Why:
+/// `docs/supervisor.md` §4.
 pub const MISSES_TO_HANG: u8 = 2;
 /// A check that exceeds its timeout by more than this does not count, because the host itself was late.
 pub const LAG_MAX: Duration = Duration::from_millis(250);
 /// Maximum number of checks in one probe, including those that do not count.
 pub const ROUNDS_MAX: u8 = 8;
 /// Time between SIGABRT and SIGKILL after a probe, in which the daemon can write a core file.
-/// It is short, because probe (2 s), this time and the restart together must not exceed five seconds. Why: `docs/supervisor.md` §4.
+/// It is short, because probe (2 s), this time and the restart together must not exceed five seconds. Why:
+/// `docs/supervisor.md` §4.
 pub const ABORT_GRACE: Duration = Duration::from_secs(1);
 const _: () = assert!(ROUNDS_MAX > MISSES_TO_HANG);
 
@@ -35,8 +38,9 @@ pub struct MissCounter {
 impl MissCounter {
     /// Counts an unanswered check that took this long. Returns the verdict, or `None` if another check is needed.
     ///
-    /// A check that took much longer than its timeout is not counted: the host itself was delayed. Otherwise a pause of the whole machine would kill
-    /// healthy daemons. After too many such checks, the decision is left to the supervisor's liveness checks or to the systemd watchdog.
+    /// A check that took much longer than its timeout is not counted: the host itself was delayed. Otherwise a pause of
+    /// the whole machine would kill healthy daemons. After too many such checks, the decision is left to the
+    /// supervisor's liveness checks or to the systemd watchdog.
     pub fn record(&mut self, elapsed: Duration) -> Option<Verdict> {
         self.rounds += 1;
         self.counted += u8::from(elapsed <= CHECK_TIMEOUT + LAG_MAX);
@@ -47,7 +51,8 @@ impl MissCounter {
     }
 }
 
-/// True when a debugger has stopped the process. Then a missing response does not prove a hang. Source: `docs/faults.md`, row 20.
+/// True when a debugger has stopped the process. Then a missing response does not prove a hang. Source:
+/// `docs/faults.md`, row 20.
 pub fn is_stopped_by_debugger(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     // Search from the end, because the command name before the state may contain any character.

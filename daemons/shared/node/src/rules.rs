@@ -2,7 +2,8 @@
 
 use wk_types::Daemon;
 
-/// True when a daemon that requires the daemons in `dependencies` may be activated. `readiness` returns the readiness of each configured instance of a daemon.
+/// True when a daemon that requires the daemons in `dependencies` may be activated. `readiness` returns the readiness
+/// of each configured instance of a daemon.
 ///
 /// Before clients are admitted, all instances of a required daemon must be ready.
 /// After that one instance is enough, so that a crash loop of one instance does not block other daemons.
@@ -18,7 +19,10 @@ pub fn can_activate<I: Iterator<Item = bool>>(
 }
 
 /// True when clients may be admitted: every configured instance of every required daemon is ready.
-pub fn can_admit_clients<I: Iterator<Item = bool>>(required: impl IntoIterator<Item = Daemon>, readiness: impl Fn(Daemon) -> I) -> bool {
+pub fn can_admit_clients<I: Iterator<Item = bool>>(
+    required: impl IntoIterator<Item = Daemon>,
+    readiness: impl Fn(Daemon) -> I,
+) -> bool {
     can_activate(required, readiness, false)
 }
 
@@ -32,7 +36,8 @@ mod tests {
         let user = Daemon::Worker(Pool::User);
         let slots = [(Daemon::Cluster, true), (user, true), (user, false)];
         let readiness = |daemon| slots.into_iter().filter(move |(d, _)| *d == daemon).map(|(_, ready)| ready);
-        let activates = |dependencies: &[Daemon], admitted| can_activate(dependencies.iter().copied(), readiness, admitted);
+        let activates =
+            |dependencies: &[Daemon], admitted| can_activate(dependencies.iter().copied(), readiness, admitted);
         assert!(activates(&[], false) && activates(&[Daemon::Cluster], false));
         assert!(!activates(&[Daemon::Cluster, user], false));
         assert!(activates(&[Daemon::Cluster, user], true));

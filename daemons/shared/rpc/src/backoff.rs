@@ -20,7 +20,8 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Returns the delay before the next attempt: a random time between half and all of the current step. The step then doubles.
+    /// Returns the delay before the next attempt: a random time between half and all of the current step. The step then
+    /// doubles.
     pub fn next_delay(&mut self) -> Duration {
         let attempt = self.next;
         self.next = (attempt * 2).min(RECONNECT_DELAY_MAX);

@@ -3,11 +3,11 @@
 //! Each client has one long-lived stream. Requests have ids and are answered in any order.
 //! A call spawns no task: it only needs an entry in a table and a oneshot channel.
 //!
-//! Guarantees: if the stream ends after a request was sent, the call returns [`CallError::UnknownOutcome`]. A call that returns
-//! [`CallError::NotSent`] was never sent.
+//! Guarantees: if the stream ends after a request was sent, the call returns [`CallError::UnknownOutcome`]. A call that
+//! returns [`CallError::NotSent`] was never sent.
 //!
-//! Not included: retries (except for reads whose stream has ended), delays to collect batches, and an order between calls. A caller that needs at
-//! most one append in flight for each channel has to ensure that itself.
+//! Not included: retries (except for reads whose stream has ended), delays to collect batches, and an order between
+//! calls. A caller that needs at most one append in flight for each channel has to ensure that itself.
 
 mod calls;
 mod driver;
@@ -136,7 +136,8 @@ struct Shared {
     last_change_ms: AtomicI64,
 }
 
-/// Open requests and the sender to the current stream. They change together, so that no request is given to a stream that has ended.
+/// Open requests and the sender to the current stream. They change together, so that no request is given to a stream
+/// that has ended.
 #[derive(Default)]
 struct State {
     pending: PendingCalls,
@@ -164,7 +165,8 @@ impl ClusterDataClient {
     /// Sends one request and waits for its response, both within `timeout`. Waits for the connection if there is none.
     ///
     /// # Errors
-    /// [`CallError`]. After [`CallError::UnknownOutcome`] a write must be retried unchanged or looked up, never changed.
+    /// [`CallError`]. After [`CallError::UnknownOutcome`] a write must be retried unchanged or looked up, never
+    /// changed.
     ///
     /// # Cancel safety
     /// A cancelled call frees its slot. The request may still be carried out.
@@ -173,7 +175,11 @@ impl ClusterDataClient {
         let shared = &*self.shared;
         let _permit = match shared.permits.try_acquire() {
             Ok(permit) => permit,
-            Err(_) => timeout_at(deadline, shared.permits.acquire()).await.ok().and_then(Result::ok).ok_or(CallError::NotSent)?,
+            Err(_) => timeout_at(deadline, shared.permits.acquire())
+                .await
+                .ok()
+                .and_then(Result::ok)
+                .ok_or(CallError::NotSent)?,
         };
         let (response_tx, response_rx) = oneshot::channel();
         let id = shared.submit(op, response_tx, deadline).await.ok_or(CallError::NotSent)?;
@@ -196,25 +202,26 @@ impl ClusterDataClient {
         }
     }
 
-    /// Returns the feature level of the cluster, see [`wk_types::features`]. 0 before the first stream is open ([`Self::ready`]); without a stream,
-    /// the last known value. Fast enough to be called for each message.
+    /// Returns the feature level of the cluster, see [`wk_types::features`]. 0 before the first stream is open
+    /// ([`Self::ready`]); without a stream, the last known value. Fast enough to be called for each message.
     pub fn feature_level(&self) -> u32 {
         self.shared.feature_level.load(Ordering::Relaxed)
     }
 
-    /// True when a disk of the cluster has less free space than twice the reserve, according to the last reply. Then the oldest events for backends
-    /// must be dropped.
+    /// True when a disk of the cluster has less free space than twice the reserve, according to the last reply. Then
+    /// the oldest events for backends must be dropped.
     pub fn is_disk_low(&self) -> bool {
         self.shared.disk_low.load(Ordering::Relaxed)
     }
 
-    /// Returns a counter that increases with each restore of a backup, which may bring back older texts of messages. 0: no restore, or no reply yet.
+    /// Returns a counter that increases with each restore of a backup, which may bring back older texts of messages. 0:
+    /// no restore, or no reply yet.
     pub fn content_epoch(&self) -> u64 {
         self.shared.content_epoch.load(Ordering::Relaxed)
     }
 
-    /// Time of the last edit or removal of any message, according to the last reply. While it stays the same, copies of messages need no check with
-    /// [`Self::current_messages`]. Unit: ms since 1970.
+    /// Time of the last edit or removal of any message, according to the last reply. While it stays the same, copies of
+    /// messages need no check with [`Self::current_messages`]. Unit: ms since 1970.
     pub fn last_change_ms(&self) -> i64 {
         self.shared.last_change_ms.load(Ordering::Relaxed)
     }
@@ -227,8 +234,14 @@ impl ClusterDataClient {
 }
 
 impl Shared {
-    /// Registers `response_tx` and gives the request to the stream. Waits for a stream until `deadline`. Returns the id of the request.
-    async fn submit(&self, op: Op, response_tx: oneshot::Sender<pending::CallResult>, deadline: Instant) -> Option<u64> {
+    /// Registers `response_tx` and gives the request to the stream. Waits for a stream until `deadline`. Returns the id
+    /// of the request.
+    async fn submit(
+        &self,
+        op: Op,
+        response_tx: oneshot::Sender<pending::CallResult>,
+        deadline: Instant,
+    ) -> Option<u64> {
         let mut unsent = Some((op, response_tx));
         loop {
             let result = self.try_submit(&mut unsent);
@@ -268,7 +281,8 @@ impl Shared {
         let Some(stream) = state.stream.clone() else { return SubmitResult::NoStream };
         let permit = match stream.try_reserve() {
             Ok(permit) => permit,
-            // The channel can be full despite the permits, because a cancelled call returns its permit while its request is still queued.
+            // The channel can be full despite the permits, because a cancelled call returns its permit while its
+            // request is still queued.
             Err(TrySendError::Full(())) => return SubmitResult::Full(stream.clone()),
             Err(TrySendError::Closed(())) => {
                 state.stream = None;

@@ -2,15 +2,16 @@
 
 use nix::time::{ClockId, clock_gettime};
 
-/// Milliseconds of `CLOCK_MONOTONIC`. The value never decreases and is the same for all processes of a machine. It has no meaning after a reboot or
-/// on another node. Used for deadlines in link items.
+/// Milliseconds of `CLOCK_MONOTONIC`. The value never decreases and is the same for all processes of a machine. It has
+/// no meaning after a reboot or on another node. Used for deadlines in link items.
 pub fn monotonic_ms() -> u64 {
     u64::try_from(read_ms(ClockId::CLOCK_MONOTONIC)).unwrap_or(0)
 }
 
 /// Microseconds of the same clock, for measurements.
 pub fn monotonic_us() -> u64 {
-    clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(0, |t| u64::try_from(t.tv_sec() * 1_000_000 + t.tv_nsec() / 1000).unwrap_or(0))
+    clock_gettime(ClockId::CLOCK_MONOTONIC)
+        .map_or(0, |t| u64::try_from(t.tv_sec() * 1_000_000 + t.tv_nsec() / 1000).unwrap_or(0))
 }
 
 /// Milliseconds since 1970 from the system clock, which may jump. For times that people and backends see.

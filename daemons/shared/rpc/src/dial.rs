@@ -77,7 +77,9 @@ fn endpoint(options: DialOptions) -> Endpoint {
         None => endpoint,
     };
     match options.keep_alive {
-        Some((interval, timeout)) => endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(timeout).keep_alive_while_idle(true),
+        Some((interval, timeout)) => {
+            endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(timeout).keep_alive_while_idle(true)
+        }
         None => endpoint,
     }
 }

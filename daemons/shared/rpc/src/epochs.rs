@@ -1,12 +1,13 @@
 //! Tracks which epochs (versions) of the node table this process has acknowledged.
 //! A process acknowledges an epoch when it has done everything that this table requires for a move of buckets.
 //!
-//! A process has several *ackers* (its links, its pools). It reports an epoch when all ackers have acknowledged it. A process without ackers
-//! acknowledges every epoch at once.
+//! A process has several *ackers* (its links, its pools). It reports an epoch when all ackers have acknowledged it. A
+//! process without ackers acknowledges every epoch at once.
 //!
-//! With several nodes, the table is merged from several tables, each with its own epochs. The epoch of this node's table is reported to the
-//! supervisor only after the processes on other nodes have acknowledged it too. That makes the supervisor wait for processes that it does not know.
-//! The epochs of the other nodes' tables are reported to the cluster daemon.
+//! With several nodes, the table is merged from several tables, each with its own epochs. The epoch of this node's
+//! table is reported to the supervisor only after the processes on other nodes have acknowledged it too. That makes the
+//! supervisor wait for processes that it does not know. The epochs of the other nodes' tables are reported to the
+//! cluster daemon.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -40,7 +41,8 @@ pub(crate) struct Epochs {
 struct State {
     ackers: BTreeMap<u64, u64>,
     next_acker_id: u64,
-    /// Epochs of the source tables, by the epoch of the merged table. Entries older than the last acknowledged epoch are removed.
+    /// Epochs of the source tables, by the epoch of the merged table. Entries older than the last acknowledged epoch
+    /// are removed.
     source_epochs: BTreeMap<u64, SourceEpochs>,
     /// Highest epoch that was reported to the supervisor.
     reported_to_supervisor: u64,
@@ -59,7 +61,9 @@ impl State {
     /// If there are no ackers, that is the newest table received.
     fn acked_sources(&mut self, latest_epoch: u64) -> SourceEpochs {
         let acked = self.acked().unwrap_or(latest_epoch);
-        let Some((&epoch, sources)) = self.source_epochs.range(..=acked).next_back() else { return SourceEpochs::default() };
+        let Some((&epoch, sources)) = self.source_epochs.range(..=acked).next_back() else {
+            return SourceEpochs::default();
+        };
         let sources = sources.clone();
         self.source_epochs = self.source_epochs.split_off(&epoch);
         sources
@@ -94,7 +98,8 @@ impl Epochs {
     }
 }
 
-/// Handle with which a component acknowledges epochs, see [`crate::TableWatch::epoch_acker`]. A dropped acker no longer has to acknowledge anything.
+/// Handle with which a component acknowledges epochs, see [`crate::TableWatch::epoch_acker`]. A dropped acker no longer
+/// has to acknowledge anything.
 #[derive(Debug)]
 pub struct EpochAcker {
     id: u64,
@@ -158,8 +163,9 @@ impl Reporter {
                 }
                 continue;
             }
-            if let Err(err) =
-                tokio::time::timeout(CONTROL_DEADLINE, self.report(due, connect_count)).await.unwrap_or(Err("deadline passed".into()))
+            if let Err(err) = tokio::time::timeout(CONTROL_DEADLINE, self.report(due, connect_count))
+                .await
+                .unwrap_or(Err("deadline passed".into()))
             {
                 tracing::debug!(err, "epoch was not reported");
                 tokio::time::sleep(REPORT_RETRY_DELAY).await;
@@ -170,8 +176,8 @@ impl Reporter {
     fn due_reports(&self, table: &Table) -> (DueReports, u64) {
         let mut state = self.epochs.state.lock();
         let sources = state.acked_sources(table.epoch);
-        let to_supervisor =
-            Some(sources.local.min(table.remote_acked_epoch())).filter(|to_supervisor| *to_supervisor > state.reported_to_supervisor);
+        let to_supervisor = Some(sources.local.min(table.remote_acked_epoch()))
+            .filter(|to_supervisor| *to_supervisor > state.reported_to_supervisor);
         let cluster = table.instance(CLUSTER_INSTANCE).filter(|row| row.is_dialable() && sources.cluster > 0);
         let to_cluster = cluster.filter(|row| state.reported_to_cluster != (row.incarnation, sources.remote.clone()));
         let to_cluster = to_cluster.map(|row| (row.incarnation, row.link_socket.clone(), sources.remote));
@@ -222,7 +228,8 @@ mod tests {
     fn acked_epoch_maps_to_source_epochs() {
         let epochs: Arc<Epochs> = Arc::default();
         let acker = epochs.new_acker();
-        let source_epochs = |local, other| SourceEpochs { local, cluster: 1, remote: BTreeMap::from([(NodeId(2), other)]) };
+        let source_epochs =
+            |local, other| SourceEpochs { local, cluster: 1, remote: BTreeMap::from([(NodeId(2), other)]) };
         epochs.record(5, source_epochs(4, 7));
         epochs.record(6, source_epochs(4, 8));
         epochs.record(9, source_epochs(5, 8));

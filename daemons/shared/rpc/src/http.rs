@@ -1,4 +1,5 @@
-//! Client that calls the business API through the Unix socket of the api daemon. It needs no network and no `managerToken`.
+//! Client that calls the business API through the Unix socket of the api daemon. It needs no network and no
+//! `managerToken`.
 
 use std::time::Duration;
 
@@ -37,8 +38,8 @@ impl ApiHttpClient {
         Self(LocalDaemon::new(Daemon::Api, table))
     }
 
-    /// Sends a request and returns the response, whatever its status is. Waits while no api is available, or while it starts or stops. A request that
-    /// may have been carried out is not repeated.
+    /// Sends a request and returns the response, whatever its status is. Waits while no api is available, or while it
+    /// starts or stops. A request that may have been carried out is not repeated.
     ///
     /// # Errors
     /// [`HttpError`], at the latest after `timeout`.
@@ -64,8 +65,15 @@ impl ApiHttpClient {
         }
     }
 
-    async fn call_once(&self, channel: Channel, request: pb::Request, deadline: Instant) -> Result<pb::Response, HttpError> {
-        let mut client = HttpClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
+    async fn call_once(
+        &self,
+        channel: Channel,
+        request: pb::Request,
+        deadline: Instant,
+    ) -> Result<pb::Response, HttpError> {
+        let mut client = HttpClient::new(channel)
+            .max_decoding_message_size(MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(MESSAGE_BYTES_MAX);
         match timeout_at(deadline, client.call(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(HttpError::UnknownOutcome(status.message().to_owned())),

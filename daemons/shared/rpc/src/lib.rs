@@ -1,9 +1,10 @@
 //! gRPC over Unix sockets: dialling, serving, peer checks, the node table.
 //!
-//! All processes of a node use this crate to talk to each other, so that window sizes, frame sizes and peer checks are the same everywhere.
+//! All processes of a node use this crate to talk to each other, so that window sizes, frame sizes and peer checks are
+//! the same everywhere.
 //!
-//! Not included: TCP (only the cluster daemon talks to other nodes, with TLS), retries of calls (only the caller knows whether a retry is safe), and
-//! the items of messages (crate `wk-link`).
+//! Not included: TCP (only the cluster daemon talks to other nodes, with TLS), retries of calls (only the caller knows
+//! whether a retry is safe), and the items of messages (crate `wk-link`).
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

@@ -38,7 +38,8 @@ impl LocalDaemon {
     /// Cancelling loses nothing.
     pub async fn connect(&self) -> Result<Channel, DialError> {
         let endpoint = |row: &Row| row.is_dialable().then(|| (row.incarnation, row.link_socket.clone()));
-        let (incarnation, socket) = self.table.clone().wait_for(|table| table.instances_of(self.daemon).find_map(endpoint)).await;
+        let (incarnation, socket) =
+            self.table.clone().wait_for(|table| table.instances_of(self.daemon).find_map(endpoint)).await;
         if let Some((_, channel)) = self.channel.lock().as_ref().filter(|(cached, _)| *cached == incarnation) {
             return Ok(channel.clone());
         }

@@ -1,4 +1,5 @@
-//! Generates message ids locally, from a range that is leased from the cluster daemon. The lease is renewed before it runs out.
+//! Generates message ids locally, from a range that is leased from the cluster daemon. The lease is renewed before it
+//! runs out.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,7 +18,8 @@ use crate::limits::RECONNECT_DELAY_MIN;
 /// Minimum delay between two renewals, even if many ids are needed.
 const RENEW_INTERVAL_MIN: Duration = Duration::from_millis(5);
 
-/// Kind of process that generates ids. Ids of the two kinds stay distinct even when JavaScript rounds them to doubles, except at very high rates.
+/// Kind of process that generates ids. Ids of the two kinds stay distinct even when JavaScript rounds them to doubles,
+/// except at very high rates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdSource {
     /// Messages of clients.
@@ -53,7 +55,8 @@ impl IdAllocator {
         Self::starting_after(0, owner, source)
     }
 
-    /// Like [`IdAllocator::new`], after a handover. `last_id` is the newest id of the previous program; all new ids are larger.
+    /// Like [`IdAllocator::new`], after a handover. `last_id` is the newest id of the previous program; all new ids are
+    /// larger.
     pub fn starting_after(last_id: MessageId, owner: Incarnation, source: IdSource) -> Self {
         let generator = IdGenerator::starting_after(last_id);
         let generated_count = AtomicU64::new(0);
@@ -71,7 +74,8 @@ impl IdAllocator {
         }
     }
 
-    /// Renews the lease forever. Calls `on_renewal` with the result of each renewal; `Ok(true)` means that the ids had run out before it.
+    /// Renews the lease forever. Calls `on_renewal` with the result of each renewal; `Ok(true)` means that the ids had
+    /// run out before it.
     ///
     /// # Cancel safety
     /// If a lease was granted and its reply is lost, there is a gap in the ids, which is allowed.
@@ -103,8 +107,13 @@ impl IdAllocator {
                 }
             }
             sleep(RENEW_INTERVAL_MIN).await;
-            // Wait until the next renewal is due, or until the ids run low. If this renewal was slow, the next one begins earlier.
-            let _timed_out = timeout(ID_LEASE_RENEW_INTERVAL.saturating_sub(started.elapsed() * 2), shared.renewal_needed.notified()).await;
+            // Wait until the next renewal is due, or until the ids run low. If this renewal was slow, the next one
+            // begins earlier.
+            let _timed_out = timeout(
+                ID_LEASE_RENEW_INTERVAL.saturating_sub(started.elapsed() * 2),
+                shared.renewal_needed.notified(),
+            )
+            .await;
         }
     }
 

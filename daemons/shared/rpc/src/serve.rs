@@ -24,7 +24,8 @@ use tower::util::MapResponseLayer;
 use crate::limits::{FRAME_BYTES_MAX, WINDOW_BYTES};
 use crate::socket::Socket;
 
-/// Response header that carries the identity of the serving process (`docs/supervisor.md` §4): `<instance>/<generation>/<nonce>`.
+/// Response header that carries the identity of the serving process (`docs/supervisor.md` §4):
+/// `<instance>/<generation>/<nonce>`.
 pub const INSTANCE_HEADER: &str = "wk-instance";
 
 /// Delay after an accept error such as EMFILE, so that the loop does not use the whole CPU.
@@ -45,7 +46,8 @@ pub struct ServeOptions {
 /// Another protocol on the same socket as gRPC. Its connections begin with known bytes.
 #[derive(Clone)]
 pub struct RawHandler {
-    /// First bytes of the protocol, at most 16. The peer must send them in one write, and no other protocol may begin with them.
+    /// First bytes of the protocol, at most 16. The peer must send them in one write, and no other protocol may begin
+    /// with them.
     pub preface: &'static [u8],
     /// Handles such a connection. The preface is still unread. Must not block.
     pub on_conn: Arc<dyn Fn(UnixStream) + Send + Sync>,
@@ -71,17 +73,23 @@ pub enum ServeError {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// Serves `routes` on `listener` until `shutdown` completes, then waits for the calls in flight, at most [`SHUTDOWN_TIMEOUT`]. Long streams must end before
-/// `shutdown` completes.
+/// Serves `routes` on `listener` until `shutdown` completes, then waits for the calls in flight, at most
+/// [`SHUTDOWN_TIMEOUT`]. Long streams must end before `shutdown` completes.
 ///
-/// Only root and the user of this process may connect. Connections of other users are closed at once and counted in the log.
+/// Only root and the user of this process may connect. Connections of other users are closed at once and counted in the
+/// log.
 ///
 /// # Errors
 /// [`ServeError`] for an unusable listener or a failed server.
 ///
 /// # Cancel safety
 /// Dropping the future closes all connections.
-pub async fn serve<F>(listener: StdUnixListener, routes: Routes, options: ServeOptions, shutdown: F) -> Result<(), ServeError>
+pub async fn serve<F>(
+    listener: StdUnixListener,
+    routes: Routes,
+    options: ServeOptions,
+    shutdown: F,
+) -> Result<(), ServeError>
 where
     F: Future<Output = ()>,
 {
@@ -91,7 +99,8 @@ where
         none if none.is_empty() => Either::Right(accept_allowed(listener)),
         raw_handlers => Either::Left(dispatch_by_preface(accept_allowed(listener), raw_handlers)),
     };
-    serve_incoming(incoming.filter_map(|stream| std::future::ready(into_socket(stream))), routes, options, shutdown).await
+    serve_incoming(incoming.filter_map(|stream| std::future::ready(into_socket(stream))), routes, options, shutdown)
+        .await
 }
 
 /// Like [`serve`], for connections that the caller has accepted and checked.
@@ -101,7 +110,12 @@ where
 ///
 /// # Cancel safety
 /// Dropping the future closes all connections.
-pub async fn serve_incoming<S, C, F>(incoming: S, routes: Routes, options: ServeOptions, shutdown: F) -> Result<(), ServeError>
+pub async fn serve_incoming<S, C, F>(
+    incoming: S,
+    routes: Routes,
+    options: ServeOptions,
+    shutdown: F,
+) -> Result<(), ServeError>
 where
     S: Stream<Item = io::Result<C>>,
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
@@ -166,30 +180,34 @@ pub fn accept_allowed(listener: UnixListener) -> impl Stream<Item = io::Result<U
     })
 }
 
-/// Passes connections of other protocols to their handlers, and returns those of gRPC. A connection that sends nothing does not delay others.
+/// Passes connections of other protocols to their handlers, and returns those of gRPC. A connection that sends nothing
+/// does not delay others.
 fn dispatch_by_preface(
     incoming: impl Stream<Item = io::Result<UnixStream>>,
     raw_handlers: Vec<RawHandler>,
 ) -> impl Stream<Item = io::Result<UnixStream>> {
     let peeking = FuturesUnordered::new();
-    stream::unfold((Box::pin(incoming), peeking, raw_handlers), |(mut incoming, mut peeking, raw_handlers)| async move {
-        loop {
-            // Cancel safe: a connection leaves a stream only in the poll that returns it.
-            tokio::select! {
-                Some((stream, prefix)) = peeking.next(), if !peeking.is_empty() => match prefix {
-                    Ok(prefix) => match find_handler(&raw_handlers, prefix) {
-                        Some(handler) => (handler.on_conn)(stream),
-                        None => return Some((Ok(stream), (incoming, peeking, raw_handlers))),
+    stream::unfold(
+        (Box::pin(incoming), peeking, raw_handlers),
+        |(mut incoming, mut peeking, raw_handlers)| async move {
+            loop {
+                // Cancel safe: a connection leaves a stream only in the poll that returns it.
+                tokio::select! {
+                    Some((stream, prefix)) = peeking.next(), if !peeking.is_empty() => match prefix {
+                        Ok(prefix) => match find_handler(&raw_handlers, prefix) {
+                            Some(handler) => (handler.on_conn)(stream),
+                            None => return Some((Ok(stream), (incoming, peeking, raw_handlers))),
+                        },
+                        Err(err) => tracing::debug!(%err, "a peer went away"),
                     },
-                    Err(err) => tracing::debug!(%err, "a peer went away"),
-                },
-                accepted = incoming.next() => match accepted? {
-                    Ok(stream) => peeking.push(peek_prefix(stream)),
-                    Err(err) => return Some((Err(err), (incoming, peeking, raw_handlers))),
-                },
+                    accepted = incoming.next() => match accepted? {
+                        Ok(stream) => peeking.push(peek_prefix(stream)),
+                        Err(err) => return Some((Err(err), (incoming, peeking, raw_handlers))),
+                    },
+                }
             }
-        }
-    })
+        },
+    )
 }
 
 /// Returns the protocol that begins with these bytes. `None`: gRPC.
@@ -201,7 +219,8 @@ fn find_handler(handlers: &[RawHandler], prefix: [u8; 16]) -> Option<&RawHandler
 async fn peek_prefix(stream: UnixStream) -> (UnixStream, io::Result<[u8; 16]>) {
     let mut prefix = [0; 16];
     // A preface is sent in one write, so one peek is enough: an incomplete preface means another protocol.
-    let peeked = stream.async_io(Interest::READABLE, || Ok(recv(stream.as_raw_fd(), &mut prefix, MsgFlags::MSG_PEEK)?)).await;
+    let peeked =
+        stream.async_io(Interest::READABLE, || Ok(recv(stream.as_raw_fd(), &mut prefix, MsgFlags::MSG_PEEK)?)).await;
     (stream, peeked.map(|_| prefix))
 }
 

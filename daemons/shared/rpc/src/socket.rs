@@ -1,6 +1,7 @@
 //! Connected Unix socket that avoids needless wake-ups: it watches for writability only while a write is blocked.
 //!
-//! Tokio's sockets always watch for both readability and writability, so the kernel would wake a sender each time its peer reads something.
+//! Tokio's sockets always watch for both readability and writability, so the kernel would wake a sender each time its
+//! peer reads something.
 
 use std::io::{self, IoSlice, Read as _, Write as _};
 use std::net::Shutdown;
@@ -14,7 +15,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tonic::transport::server::Connected;
 
-/// Minimum and maximum size of one read. The buffer must be zeroed for each read, so its size adapts to the amount of data received. Unit: bytes.
+/// Minimum and maximum size of one read. The buffer must be zeroed for each read, so its size adapts to the amount of
+/// data received. Unit: bytes.
 const READ_BYTES_RANGE: (usize, usize) = (2 << 10, 64 << 10);
 
 /// A socket with both directions.
@@ -65,7 +67,10 @@ impl Socket {
     }
 }
 
-#[expect(deprecated, reason = "the other way is unsafe, for types that may give their descriptor away: a socket of std keeps its own")]
+#[expect(
+    deprecated,
+    reason = "the other way is unsafe, for types that may give their descriptor away: a socket of std keeps its own"
+)]
 fn register(socket: UnixStream, interest: Interest) -> io::Result<AsyncFd<UnixStream>> {
     AsyncFd::with_interest(socket, interest)
 }
@@ -94,7 +99,11 @@ impl AsyncRead for ReadHalf {
 }
 
 impl WriteHalf {
-    fn poll(&mut self, cx: &mut Context<'_>, write: impl Fn(&UnixStream) -> io::Result<usize>) -> Poll<io::Result<usize>> {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        write: impl Fn(&UnixStream) -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
         loop {
             if let Some(write_waiter) = &self.write_waiter {
                 ready!(write_waiter.poll_write_ready(cx))?.retain_ready();
@@ -115,7 +124,11 @@ impl AsyncWrite for WriteHalf {
         self.poll(cx, |mut socket| socket.write(bytes))
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         self.poll(cx, |mut socket| socket.write_vectored(slices))
     }
 
@@ -150,7 +163,11 @@ impl AsyncWrite for Socket {
         Pin::new(&mut self.write).poll_write(cx, bytes)
     }
 
-    fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, slices: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.write).poll_write_vectored(cx, slices)
     }
 

@@ -21,7 +21,8 @@ pub fn code_of(status: &Status) -> Option<Code> {
     Code::try_from(number).ok()
 }
 
-/// True when the call can be retried. Uses the code of the status, or else the gRPC code (the connection was lost or refused).
+/// True when the call can be retried. Uses the code of the status, or else the gRPC code (the connection was lost or
+/// refused).
 pub fn is_retryable(status: &Status) -> bool {
     match code_of(status) {
         Some(code) => code.is_retryable(),
@@ -32,7 +33,9 @@ pub fn is_retryable(status: &Status) -> bool {
 /// Returns the gRPC code for one of our codes.
 pub fn grpc_code(code: Code) -> GrpcCode {
     match code {
-        Code::NotLeader | Code::StaleRoute | Code::Fenced | Code::LeaseExpired | Code::Importing => GrpcCode::FailedPrecondition,
+        Code::NotLeader | Code::StaleRoute | Code::Fenced | Code::LeaseExpired | Code::Importing => {
+            GrpcCode::FailedPrecondition
+        }
         Code::NoLeader | Code::NotReady => GrpcCode::Unavailable,
         Code::Overloaded | Code::DiskFull => GrpcCode::ResourceExhausted,
         Code::UnknownOutcome => GrpcCode::Unknown,

@@ -18,13 +18,14 @@ pub use wk_proto::node::v1::State as RowState;
 /// Name of the table's socket inside the runtime folder.
 pub const NODE_SOCKET: &str = "node.sock";
 
-/// Processes with their sockets, and the owners of buckets. It is the table of this node, merged with data of the cluster if there are other nodes. A
-/// table is a snapshot, and a newer one replaces it.
+/// Processes with their sockets, and the owners of buckets. It is the table of this node, merged with data of the
+/// cluster if there are other nodes. A table is a snapshot, and a newer one replaces it.
 ///
 /// Processes are identified by their address: node and slot. On this node, the address is just the slot number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
-    /// Grows with each change of owners on any node; 0: no table was received yet. On a single node it is the epoch of the node's own table.
+    /// Grows with each change of owners on any node; 0: no table was received yet. On a single node it is the epoch of
+    /// the node's own table.
     pub epoch: u64,
     /// Id of this node; 0 before the first table.
     pub node_id: NodeId,
@@ -37,7 +38,8 @@ pub struct Table {
     cluster: Option<Box<Cluster>>,
 }
 
-/// Epochs of the source tables of a merged table. A process that acknowledges the merged table acknowledges all of them.
+/// Epochs of the source tables of a merged table. A process that acknowledges the merged table acknowledges all of
+/// them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SourceEpochs {
     /// Epoch of this node's table.
@@ -98,11 +100,13 @@ impl Table {
 
     /// Returns the epochs of the source tables.
     pub fn source_epochs(&self) -> SourceEpochs {
-        let (cluster, remote) = self.cluster.as_ref().map(|cluster| (cluster.epoch, cluster.epochs())).unwrap_or_default();
+        let (cluster, remote) =
+            self.cluster.as_ref().map(|cluster| (cluster.epoch, cluster.epochs())).unwrap_or_default();
         SourceEpochs { local: self.local.epoch, cluster, remote }
     }
 
-    /// Returns the newest epoch of this node's table that the processes on other nodes have acknowledged. On a single node it is `u64::MAX`.
+    /// Returns the newest epoch of this node's table that the processes on other nodes have acknowledged. On a single
+    /// node it is `u64::MAX`.
     pub fn remote_acked_epoch(&self) -> u64 {
         self.cluster.as_ref().map_or(u64::MAX, |cluster| cluster.remote_acked_epoch)
     }
@@ -113,7 +117,8 @@ impl Table {
         self.local.epoch + self.cluster.as_ref().map_or(0, |cluster| cluster.epoch)
     }
 
-    /// Returns the id of this node for [`wk_types::ConnId::gateway_addr`]. 0 on a single node, where all connections are local.
+    /// Returns the id of this node for [`wk_types::ConnId::gateway_addr`]. 0 on a single node, where all connections
+    /// are local.
     pub fn cluster_node_id(&self) -> NodeId {
         if self.cluster.is_some() { self.node_id } else { NodeId(0) }
     }
@@ -139,7 +144,8 @@ impl Table {
         Some((serving_node, self.node(serving_node)?.pool_slots(daemon)?))
     }
 
-    /// Returns the process that owns `bucket` in the pool of `daemon`, even if it is not running. `None`: the pool is unknown, or its node is down.
+    /// Returns the process that owns `bucket` in the pool of `daemon`, even if it is not running. `None`: the pool is
+    /// unknown, or its node is down.
     pub fn owner(&self, daemon: Daemon, bucket: Bucket) -> Option<ProcessAddr> {
         let (serving_node, pool) = self.pool_slots(daemon)?;
         pool.owner(bucket).map(addr_on(serving_node))
@@ -193,7 +199,8 @@ impl Table {
         self.owners(daemon).map(|[now, _]| now).eq(previous.owners(daemon).map(|[now, _]| now))
     }
 
-    /// True when processes of this kind are active on a node: gateways on every node, the others only on the serving node.
+    /// True when processes of this kind are active on a node: gateways on every node, the others only on the serving
+    /// node.
     pub fn is_active_on(&self, daemon: Daemon, node: NodeId) -> bool {
         self.serving_node(daemon).is_none_or(|serving_node| serving_node == node)
     }
@@ -203,7 +210,8 @@ impl Table {
         self.nodes().flat_map(|(id, node)| node.slots(daemon).into_iter().map(addr_on(id))).collect()
     }
 
-    /// True when a process is at this address, or is planned there. False: it will not return, perhaps because its node is down.
+    /// True when a process is at this address, or is planned there. False: it will not return, perhaps because its node
+    /// is down.
     pub fn is_expected(&self, daemon: Daemon, addr: ProcessAddr) -> bool {
         self.node(addr.node()).is_some_and(|node| node.is_expected(InstanceName { daemon, slot: addr.slot() }))
     }

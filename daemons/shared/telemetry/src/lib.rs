@@ -1,7 +1,8 @@
 //! Logs, metrics and message traces, set up in the same way in every daemon.
 //!
-//! Logs go to standard error, one line for each event. The program that starts the process decides where they are stored. A [`Metrics`] holds the
-//! metrics of the process and returns them as Prometheus text. This crate opens no socket and starts no thread.
+//! Logs go to standard error, one line for each event. The program that starts the process decides where they are
+//! stored. A [`Metrics`] holds the metrics of the process and returns them as Prometheus text. This crate opens no
+//! socket and starts no thread.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -14,7 +15,9 @@ pub mod trace;
 
 pub use log::{FilterError, Format, InitError, LogHandle, init};
 pub use merge::merge;
-pub use metrics::{CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics};
+pub use metrics::{
+    CounterGrid, CounterVec, GaugeVec, Grid, HistogramGrid, HistogramVec, LATENCY_BUCKETS_S, Label, Metrics,
+};
 pub use prometheus::local::LocalHistogram;
 pub use prometheus::{Histogram, IntCounter, IntGauge};
 pub use rate_limit::LogRateLimiter;

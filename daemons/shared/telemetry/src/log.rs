@@ -93,7 +93,8 @@ pub fn init(directives: &str, format: Format) -> Result<LogHandle, InitError> {
     Ok(LogHandle { filter: handle, initial_filter })
 }
 
-/// Parses levels by target. Regular expressions are not supported, because their library would make up a tenth of the supervisor's binary.
+/// Parses levels by target. Regular expressions are not supported, because their library would make up a tenth of the
+/// supervisor's binary.
 fn parse(directives: &str) -> Result<Targets, FilterError> {
     directives.parse().map(with_api_crates).map_err(|e| FilterError(e.to_string()))
 }
@@ -104,10 +105,14 @@ const API_CRATES: [&str; 4] = ["backends", "business", "import", "manager"];
 /// Extends a filter for `wk_api` to the other crates of the api daemon.
 /// COMPAT: their modules used to be in `wk_api`, and filters may use the old paths.
 fn with_api_crates(filter: Targets) -> Targets {
-    let mut explicit: Vec<(String, LevelFilter)> = filter.iter().map(|(target, level)| (target.to_owned(), level)).collect();
+    let mut explicit: Vec<(String, LevelFilter)> =
+        filter.iter().map(|(target, level)| (target.to_owned(), level)).collect();
     // If two entries have the same target, the last one wins. So put the more specific targets last.
     explicit.sort_by_key(|(target, _)| target.len());
-    let added: Vec<_> = explicit.iter().flat_map(|(target, level)| map_api_target(target).into_iter().map(|name| (name, *level))).collect();
+    let added: Vec<_> = explicit
+        .iter()
+        .flat_map(|(target, level)| map_api_target(target).into_iter().map(|name| (name, *level)))
+        .collect();
     filter.with_targets(added).with_targets(explicit)
 }
 
@@ -116,7 +121,9 @@ fn map_api_target(target: &str) -> Vec<String> {
     match target.strip_prefix("wk_api").map(|rest| rest.strip_prefix("::").unwrap_or(rest)) {
         None => Vec::new(),
         Some("") => API_CRATES.iter().map(|name| format!("wk_{name}")).collect(),
-        Some(module) if API_CRATES.iter().any(|name| module.split("::").next() == Some(name)) => vec![format!("wk_{module}")],
+        Some(module) if API_CRATES.iter().any(|name| module.split("::").next() == Some(name)) => {
+            vec![format!("wk_{module}")]
+        }
         Some(module) => vec![format!("wk_business::{module}")],
     }
 }
@@ -134,9 +141,15 @@ mod tests {
         assert!(handle.set_filter("wk=notalevel").is_err());
         assert!(tracing::enabled!(tracing::Level::DEBUG));
         handle.set_filter("warn,wk_other=trace").unwrap();
-        assert!(tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE) && !tracing::enabled!(tracing::Level::INFO));
+        assert!(
+            tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE)
+                && !tracing::enabled!(tracing::Level::INFO)
+        );
         handle.reset_filter();
-        assert!(tracing::enabled!(tracing::Level::INFO) && !tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE));
+        assert!(
+            tracing::enabled!(tracing::Level::INFO)
+                && !tracing::enabled!(target: "wk_other::deep", tracing::Level::TRACE)
+        );
         assert!(matches!(init("info", Format::Json), Err(InitError::AlreadyInstalled)));
     }
 
@@ -144,7 +157,8 @@ mod tests {
     fn wk_api_filter_covers_all_api_crates() {
         let level = |filter: &str, target: &str| {
             let targets = parse(filter).unwrap();
-            [tracing::Level::DEBUG, tracing::Level::INFO, tracing::Level::WARN].map(|level| targets.would_enable(target, &level))
+            [tracing::Level::DEBUG, tracing::Level::INFO, tracing::Level::WARN]
+                .map(|level| targets.would_enable(target, &level))
         };
         let debug = [true; 3];
         let info = [false, true, true];

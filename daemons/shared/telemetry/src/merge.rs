@@ -34,7 +34,9 @@ pub fn merge<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> String {
     }
     let mut out = String::new();
     for family in families.values().filter(|family| !family.samples.is_empty()) {
-        for line in family.help_line.into_iter().chain(family.type_line).chain(family.samples.iter().map(String::as_str)) {
+        for line in
+            family.help_line.into_iter().chain(family.type_line).chain(family.samples.iter().map(String::as_str))
+        {
             // Writing to a string does not fail.
             writeln!(out, "{line}").unwrap_or_default();
         }

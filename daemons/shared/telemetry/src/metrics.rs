@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use prometheus::core::Collector;
 use prometheus::{
-    Encoder, Histogram, HistogramOpts, HistogramVec as Histograms, IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry,
-    TextEncoder,
+    Encoder, Histogram, HistogramOpts, HistogramVec as Histograms, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
+    Opts, Registry, TextEncoder,
 };
 
 use crate::process;
@@ -166,7 +166,8 @@ impl Metrics {
     /// When the name is invalid or already registered.
     #[must_use]
     pub fn counter_grid(&self, name: &str, help: &str, rows: Label<'_>, columns: Label<'_>) -> CounterGrid {
-        let vec = self.register(IntCounterVec::new(Opts::new(name, help), &[rows.0, columns.0]).expect("metric names are valid"));
+        let vec = self
+            .register(IntCounterVec::new(Opts::new(name, help), &[rows.0, columns.0]).expect("metric names are valid"));
         Grid::new(rows, columns, |values| vec.with_label_values(values))
     }
 
@@ -186,13 +187,22 @@ impl Metrics {
     /// # Panics
     /// When the name is invalid or already registered, or the bounds do not ascend.
     #[must_use]
-    pub fn histogram_grid(&self, name: &str, help: &str, buckets: &[f64], rows: Label<'_>, columns: Label<'_>) -> HistogramGrid {
+    pub fn histogram_grid(
+        &self,
+        name: &str,
+        help: &str,
+        buckets: &[f64],
+        rows: Label<'_>,
+        columns: Label<'_>,
+    ) -> HistogramGrid {
         let opts = HistogramOpts::new(name, help).buckets(buckets.to_vec());
-        let vec = self.register(Histograms::new(opts, &[rows.0, columns.0]).expect("metric names are valid and bounds ascend"));
+        let vec = self
+            .register(Histograms::new(opts, &[rows.0, columns.0]).expect("metric names are valid and bounds ascend"));
         Grid::new(rows, columns, |values| vec.with_label_values(values))
     }
 
-    /// Returns all metrics in the Prometheus text format. Those of the process (`process_cpu_seconds_total`, ...) are read now.
+    /// Returns all metrics in the Prometheus text format. Those of the process (`process_cpu_seconds_total`, ...) are
+    /// read now.
     pub fn gather(&self) -> String {
         let mut page = Vec::new();
         if let Err(err) = TextEncoder::new().encode(&self.registry.gather(), &mut page) {
@@ -222,10 +232,20 @@ mod tests {
         let drops = metrics.counter_vec("wk_test_drops_total", "Drops.", "reason", &["full", "late"]);
         drops.at(1).inc();
         metrics.gauge_vec("wk_test_conns", "Connections.", "kind", &["tcp", "ws"]).at(0).set(2);
-        let exits = metrics.counter_grid("wk_test_ends_total", "Ends.", ("daemon", &["a", "b"]), ("cause", &["x", "y", "z"]));
+        let exits =
+            metrics.counter_grid("wk_test_ends_total", "Ends.", ("daemon", &["a", "b"]), ("cause", &["x", "y", "z"]));
         exits.at(1, 0).inc_by(4);
-        metrics.histogram_vec("wk_test_stop_seconds", "Time.", LATENCY_BUCKETS_S, ("daemon", &["a", "b"])).at(1).observe(0.1);
-        let start = metrics.histogram_grid("wk_test_start_seconds", "Time.", &[1.0], ("daemon", &["a", "b"]), ("phase", &["x", "y"]));
+        metrics
+            .histogram_vec("wk_test_stop_seconds", "Time.", LATENCY_BUCKETS_S, ("daemon", &["a", "b"]))
+            .at(1)
+            .observe(0.1);
+        let start = metrics.histogram_grid(
+            "wk_test_start_seconds",
+            "Time.",
+            &[1.0],
+            ("daemon", &["a", "b"]),
+            ("phase", &["x", "y"]),
+        );
         start.at(1, 1).observe(2.0);
         let page = metrics.gather();
         for line in [

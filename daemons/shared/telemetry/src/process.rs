@@ -3,14 +3,23 @@
 use std::fmt::Write as _;
 use std::fs;
 
-/// Ticks per second of the times in `/proc/<pid>/stat`. The kernel interface (`USER_HZ`) fixes it on every supported platform.
+/// Ticks per second of the times in `/proc/<pid>/stat`. The kernel interface (`USER_HZ`) fixes it on every supported
+/// platform.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Appends the metrics. Those that cannot be read are left out.
 pub(crate) fn append_metrics(page: &mut String) {
     let boot_time_s = fs::read_to_string("/proc/stat").ok().as_deref().and_then(parse_boot_time);
-    if let Some((cpu_s, threads, started_s)) = fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(parse_stat) {
-        write_metric(page, "process_cpu_seconds_total", "counter", "User and system CPU time. Unit: s.", format_args!("{cpu_s:.2}"));
+    if let Some((cpu_s, threads, started_s)) =
+        fs::read_to_string("/proc/self/stat").ok().as_deref().and_then(parse_stat)
+    {
+        write_metric(
+            page,
+            "process_cpu_seconds_total",
+            "counter",
+            "User and system CPU time. Unit: s.",
+            format_args!("{cpu_s:.2}"),
+        );
         write_metric(page, "process_threads", "gauge", "Threads.", format_args!("{threads}"));
         if let Some(boot_time_s) = boot_time_s {
             let start_time_s = boot_time_s + started_s;
@@ -23,9 +32,23 @@ pub(crate) fn append_metrics(page: &mut String) {
             );
         }
     }
-    if let Some((virtual_bytes, resident_bytes)) = fs::read_to_string("/proc/self/status").ok().as_deref().and_then(parse_memory) {
-        write_metric(page, "process_virtual_memory_bytes", "gauge", "Virtual memory. Unit: bytes.", format_args!("{virtual_bytes}"));
-        write_metric(page, "process_resident_memory_bytes", "gauge", "Resident memory. Unit: bytes.", format_args!("{resident_bytes}"));
+    if let Some((virtual_bytes, resident_bytes)) =
+        fs::read_to_string("/proc/self/status").ok().as_deref().and_then(parse_memory)
+    {
+        write_metric(
+            page,
+            "process_virtual_memory_bytes",
+            "gauge",
+            "Virtual memory. Unit: bytes.",
+            format_args!("{virtual_bytes}"),
+        );
+        write_metric(
+            page,
+            "process_resident_memory_bytes",
+            "gauge",
+            "Resident memory. Unit: bytes.",
+            format_args!("{resident_bytes}"),
+        );
     }
     if let Ok(dir) = fs::read_dir("/proc/self/fd") {
         // One of the entries is the open directory itself.
@@ -38,7 +61,8 @@ pub(crate) fn append_metrics(page: &mut String) {
 }
 
 fn write_metric(page: &mut String, name: &str, kind: &str, help: &str, value: std::fmt::Arguments<'_>) {
-    writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}").expect("writing to a string cannot fail");
+    writeln!(page, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}")
+        .expect("writing to a string cannot fail");
 }
 
 /// Parses the boot time from `/proc/stat`. Unit: s since 1970.
@@ -46,8 +70,8 @@ fn parse_boot_time(text: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
-/// Parses a `/proc/<pid>/stat` line: CPU seconds, threads, and start time in seconds after the boot. Fields are counted after the command name,
-/// because that may contain spaces and brackets.
+/// Parses a `/proc/<pid>/stat` line: CPU seconds, threads, and start time in seconds after the boot. Fields are counted
+/// after the command name, because that may contain spaces and brackets.
 fn parse_stat(text: &str) -> Option<(f64, u64, f64)> {
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_ascii_whitespace().collect();
     let user: u32 = fields.get(11)?.parse().ok()?;
@@ -57,9 +81,12 @@ fn parse_stat(text: &str) -> Option<(f64, u64, f64)> {
     Some(((f64::from(user) + f64::from(system)) / TICKS_PER_SECOND, threads, started / TICKS_PER_SECOND))
 }
 
-/// Parses `/proc/<pid>/status`: virtual and resident bytes. This file counts in KiB. `statm` counts in pages, whose size differs between kernels.
+/// Parses `/proc/<pid>/status`: virtual and resident bytes. This file counts in KiB. `statm` counts in pages, whose
+/// size differs between kernels.
 fn parse_memory(text: &str) -> Option<(u64, u64)> {
-    let kib = |name: &str| text.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().next()?.parse::<u64>().ok();
+    let kib = |name: &str| {
+        text.lines().find_map(|line| line.strip_prefix(name))?.split_ascii_whitespace().next()?.parse::<u64>().ok()
+    };
     Some((kib("VmSize:")? * 1024, kib("VmRSS:")? * 1024))
 }
 
@@ -78,7 +105,10 @@ mod tests {
         assert_eq!(parse_stat(line), Some((2.0, 3, 0.99)));
         assert_eq!(parse_boot_time("cpu 1 2\nbtime 1700000000\n"), Some(1_700_000_000.0));
         assert_eq!(parse_memory("VmPeak:\t   48 kB\nVmSize:\t   40 kB\nVmRSS:\t    8 kB\n"), Some((40960, 8192)));
-        assert_eq!(parse_max_fds("Max open files            1024                 4096                 files"), Some(1024));
+        assert_eq!(
+            parse_max_fds("Max open files            1024                 4096                 files"),
+            Some(1024)
+        );
         assert_eq!(parse_stat("garbage"), None);
     }
 }

@@ -36,7 +36,8 @@ impl LogRateLimiter {
         let next = self.next_us.load(Ordering::Relaxed);
         let new_next = now_us.saturating_add(micros(self.period)).max(1);
         // When several threads see that the period is over, only one wins the exchange.
-        if now_us < next || self.next_us.compare_exchange(next, new_next, Ordering::Relaxed, Ordering::Relaxed).is_err() {
+        if now_us < next || self.next_us.compare_exchange(next, new_next, Ordering::Relaxed, Ordering::Relaxed).is_err()
+        {
             self.suppressed.fetch_add(1, Ordering::Relaxed);
             return None;
         }

@@ -1,8 +1,10 @@
-//! Traces each message through this process: its steps, with their times and results. Operators see the trace on the manager's page for the message.
+//! Traces each message through this process: its steps, with their times and results. Operators see the trace on the
+//! manager's page for the message.
 //!
-//! Each message has a record in a table of fixed size, and each step is an *event* in that record. The index is a hash of the message id, so a later
-//! message can overwrite the record. An event costs one read of the clock and one write to a cache line, without a lock or an allocation. Parts of the
-//! table that were never written use no memory. Records of refused and slow messages are copied to a second table, which keeps them for an hour.
+//! Each message has a record in a table of fixed size, and each step is an *event* in that record. The index is a hash
+//! of the message id, so a later message can overwrite the record. An event costs one read of the clock and one write
+//! to a cache line, without a lock or an allocation. Parts of the table that were never written use no memory. Records
+//! of refused and slow messages are copied to a second table, which keeps them for an hour.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -35,7 +37,8 @@ pub struct RefusedMessage {
     pub client_msg_no: String,
     /// Reason of the refusal: a [`Reason`].
     pub reason: u8,
-    /// Plugin that refused the message, or [`BEFORE_SEND_HOOK`]. Only the process that called the plugin or hook sets this field, and it leaves the others empty.
+    /// Plugin that refused the message, or [`BEFORE_SEND_HOOK`]. Only the process that called the plugin or hook sets
+    /// this field, and it leaves the others empty.
     pub refused_by: String,
 }
 
@@ -77,7 +80,8 @@ pub enum Step {
 pub struct Entry {
     /// Number of the [`Step`].
     pub step: u8,
-    /// Time of the step, or of its last repetition: `CLOCK_MONOTONIC`, which all processes of a machine share. Unit: µs.
+    /// Time of the step, or of its last repetition: `CLOCK_MONOTONIC`, which all processes of a machine share. Unit:
+    /// µs.
     pub at_us: u64,
     /// Result of the step, see [`Step`]; at most 4,095.
     pub value: u16,
@@ -95,8 +99,8 @@ impl Record {
         Self { id: AtomicU64::new(0), events: [const { AtomicU64::new(0) }; STEPS_MAX] }
     }
 
-    /// Returns the events if they belong to this message. The id is checked before and after, because another thread may overwrite the record
-    /// meanwhile.
+    /// Returns the events if they belong to this message. The id is checked before and after, because another thread
+    /// may overwrite the record meanwhile.
     fn read(&self, id: u64) -> Option<[u64; STEPS_MAX]> {
         let id_matches = || self.id.load(Ordering::Acquire) == id;
         let events = id_matches().then(|| self.events.each_ref().map(|event| event.load(Ordering::Acquire)))?;
@@ -164,7 +168,8 @@ pub fn record_refusal(id: MessageId, message: impl FnOnce() -> Option<RefusedMes
     }
 }
 
-/// Returns sender and channel of a refused message, if they are still known. With id 0 it returns all, the oldest first.
+/// Returns sender and channel of a refused message, if they are still known. With id 0 it returns all, the oldest
+/// first.
 #[must_use]
 pub fn refused_messages(id: MessageId) -> Vec<(MessageId, RefusedMessage)> {
     let queue = REFUSED.lock().unwrap_or_else(PoisonError::into_inner);
@@ -247,7 +252,8 @@ mod tests {
         assert_eq!(steps(1)[2], (7, 4095), "more is not told apart");
 
         // Another message overwrites the record.
-        let other = (2..).find(|id| table_index(*id, RECORDS_MAX) == table_index(1, RECORDS_MAX)).unwrap().cast_signed();
+        let other =
+            (2..).find(|id| table_index(*id, RECORDS_MAX) == table_index(1, RECORDS_MAX)).unwrap().cast_signed();
         record(Step::Dequeued, other);
         assert!(steps(1).is_empty());
         assert_eq!(steps(other), [(3, 0)]);
@@ -281,7 +287,11 @@ mod tests {
             set_enabled(enabled);
             let started_at = std::time::Instant::now();
             (0..EVENTS).for_each(|n| record(Step::Dequeued, std::hint::black_box(n / 3)));
-            eprintln!("{}: {:.1} ns a note", if enabled { "on" } else { "off" }, started_at.elapsed().as_secs_f64() * 1e9 / 15e6);
+            eprintln!(
+                "{}: {:.1} ns a note",
+                if enabled { "on" } else { "off" },
+                started_at.elapsed().as_secs_f64() * 1e9 / 15e6
+            );
         }
     }
 }

@@ -1,5 +1,5 @@
-// One user with the published JS SDK. Commands come as JSON lines on stdin, events go as JSON lines to stdout; the SDK's own prints are dropped.
-// The argument names another package of it: `wukongimjssdk-next` can edit messages.
+// One user with the published JS SDK. Commands come as JSON lines on stdin, events go as JSON lines to stdout; the
+// SDK's own prints are dropped. The argument names another package of it: `wukongimjssdk-next` can edit messages.
 import { createInterface } from 'node:readline'
 import { editing } from './editing.mjs'
 
@@ -10,8 +10,8 @@ const library = await import(process.argv[2] ?? 'wukongimjssdk')
 const { WKSDK, Channel, Conversation, Message, MessageText } = library
 const sdk = WKSDK.shared()
 
-// What the SDK leaves to its application: to ask the backend, which here is the node's HTTP API itself. With a token it is the port for clients, which
-// knows the user by it.
+// What the SDK leaves to its application: to ask the backend, which here is the node's HTTP API itself. With a token it
+// is the port for clients, which knows the user by it.
 let api = ''
 let token = ''
 const post = (path, body, signal) => {

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose, date_time_ymd,
+};
 use rustls::crypto::ring::default_provider;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
@@ -39,7 +41,8 @@ impl CertAuthority {
         self.0.pem()
     }
 
-    /// Issues a certificate for localhost with this key (PKCS #8, PEM), valid from `not_before_s` to `not_after_s`. Unit: s since 1970.
+    /// Issues a certificate for localhost with this key (PKCS #8, PEM), valid from `not_before_s` to `not_after_s`.
+    /// Unit: s since 1970.
     ///
     /// # Errors
     /// The key cannot be read.
@@ -70,7 +73,8 @@ impl CertAuthority {
 pub fn tls_connector(ca_pem: &str) -> anyhow::Result<TlsConnector> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes())?)?;
-    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions()?;
+    let builder =
+        ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions()?;
     Ok(TlsConnector::from(Arc::new(builder.with_root_certificates(roots).with_no_client_auth())))
 }
 

@@ -141,7 +141,12 @@ impl Client {
         stream.set_nodelay(true)?;
         let stream = tls_connector(ca_pem)?.connect(ServerName::from(addr.ip()), stream).await?;
         let client = Self::handshake(Box::new(stream), login).await?;
-        anyhow::ensure!(client.connack.reason.is_success(), "login of {} refused: {}", login.uid, client.connack.reason.name());
+        anyhow::ensure!(
+            client.connack.reason.is_success(),
+            "login of {} refused: {}",
+            login.uid,
+            client.connack.reason.name()
+        );
         Ok(client)
     }
 
@@ -211,7 +216,13 @@ impl Client {
     ///
     /// # Errors
     /// Socket errors.
-    pub async fn send(&mut self, channel_id: &str, channel_type: u8, client_msg_no: &str, payload: &[u8]) -> anyhow::Result<u32> {
+    pub async fn send(
+        &mut self,
+        channel_id: &str,
+        channel_type: u8,
+        client_msg_no: &str,
+        payload: &[u8],
+    ) -> anyhow::Result<u32> {
         self.send_with(Flags::RED_DOT, channel_id, channel_type, client_msg_no, payload).await
     }
 
@@ -238,12 +249,24 @@ impl Client {
     ///
     /// # Errors
     /// A field is too long.
-    pub fn encode(&mut self, channel_id: &str, channel_type: u8, client_msg_no: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
+    pub fn encode(
+        &mut self,
+        channel_id: &str,
+        channel_type: u8,
+        client_msg_no: &str,
+        payload: &[u8],
+    ) -> anyhow::Result<Vec<u8>> {
         self.client_seq += 1;
         self.encode_send(Flags::RED_DOT, (channel_id, channel_type), client_msg_no, payload)
     }
 
-    fn encode_send(&self, flags: Flags, channel: (&str, u8), client_msg_no: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
+    fn encode_send(
+        &self,
+        flags: Flags,
+        channel: (&str, u8),
+        client_msg_no: &str,
+        payload: &[u8],
+    ) -> anyhow::Result<Vec<u8>> {
         let send = SendRef {
             flags,
             setting: self.setting,
@@ -379,16 +402,20 @@ impl Client {
         let frame_len = frame.head.head_len + frame.head.body_len;
         let mut recvack = None;
         let event = match decode_server(&frame.head, frame.body, self.version)? {
-            ServerFrame::Sendack(ack) => {
-                Event::Ack(Ack { message_id: ack.message_id, message_seq: ack.message_seq, client_seq: ack.client_seq, reason: ack.reason })
-            }
+            ServerFrame::Sendack(ack) => Event::Ack(Ack {
+                message_id: ack.message_id,
+                message_seq: ack.message_seq,
+                client_seq: ack.client_seq,
+                reason: ack.reason,
+            }),
             ServerFrame::Recv(recv) => {
                 let mut payload = Vec::new();
                 match &self.keys {
                     Some(keys) => keys.open_recv(&recv, &mut payload)?,
                     None => payload.extend_from_slice(recv.payload),
                 }
-                recvack = Some(Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq });
+                recvack =
+                    Some(Recvack { flags: recv.flags, message_id: recv.message_id, message_seq: recv.message_seq });
                 Event::Message(Message {
                     message_id: recv.message_id,
                     message_seq: recv.message_seq,

@@ -22,7 +22,8 @@ fn list_files(folder: &Path) -> io::Result<Vec<(PathBuf, u64, SystemTime)>> {
     Ok(files)
 }
 
-/// Makes a consistent copy of all files. The database writes in the background, so the copy is repeated if a file changes during it.
+/// Makes a consistent copy of all files. The database writes in the background, so the copy is repeated if a file
+/// changes during it.
 ///
 /// # Errors
 /// The folder cannot be read, or the disk is full.

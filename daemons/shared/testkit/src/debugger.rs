@@ -10,7 +10,8 @@ use nix::sys::ptrace;
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 
-/// Keeps all threads of a process stopped until it is dropped. It uses its own thread, because ptrace allows only the attaching thread to detach.
+/// Keeps all threads of a process stopped until it is dropped. It uses its own thread, because ptrace allows only the
+/// attaching thread to detach.
 #[derive(Debug)]
 pub struct Debugger {
     detach_tx: Option<mpsc::SyncSender<()>>,

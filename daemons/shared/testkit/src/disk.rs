@@ -56,7 +56,8 @@ impl Disk {
         self.mount()
     }
 
-    /// Saves a snapshot of the disk in its current state, like that of a virtual machine. Nothing may write to it during the copy.
+    /// Saves a snapshot of the disk in its current state, like that of a virtual machine. Nothing may write to it
+    /// during the copy.
     ///
     /// # Errors
     /// The disk cannot be read.

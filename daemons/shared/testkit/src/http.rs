@@ -11,7 +11,8 @@ use reqwest::header::AUTHORIZATION;
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Value, json};
 
-/// Client for the API of one or several nodes. When a node fails to answer or returns 503, later requests go to the next node.
+/// Client for the API of one or several nodes. When a node fails to answer or returns 503, later requests go to the
+/// next node.
 #[derive(Debug, Clone)]
 pub struct Api {
     /// `http://host:port` of each node.
@@ -67,7 +68,8 @@ impl Api {
         Ok(Self::from_parts([base_url.into()].into(), http))
     }
 
-    /// Creates a client for the `clients.addr` port at `http://host:port`. It authenticates with the token of this user.
+    /// Creates a client for the `clients.addr` port at `http://host:port`. It authenticates with the token of this
+    /// user.
     ///
     /// # Errors
     /// See [`Api::new`].
@@ -87,7 +89,8 @@ impl Api {
     /// Sends a request. If the node does not answer or does not serve (503), the next request goes to another node.
     async fn send(&self, path: &str, build_request: impl FnOnce(String) -> RequestBuilder) -> anyhow::Result<Response> {
         let node_index = self.node_index.load(Ordering::Relaxed);
-        let response = build_request(format!("{}{path}", self.base_urls[node_index % self.base_urls.len()])).send().await;
+        let response =
+            build_request(format!("{}{path}", self.base_urls[node_index % self.base_urls.len()])).send().await;
         if response.as_ref().map_or(true, |response| response.status().as_u16() == 503) {
             // Switch to the next node, unless a concurrent request has already done so.
             self.node_index.compare_exchange(node_index, node_index + 1, Ordering::Relaxed, Ordering::Relaxed).ok();
@@ -100,7 +103,8 @@ impl Api {
     /// # Errors
     /// The request failed without an answer.
     pub async fn post(&self, path: &str, body: &Value) -> anyhow::Result<(u16, Value)> {
-        let response = self.send(path, |url| self.http.post(url).json(body)).await.with_context(|| format!("POST {path}"))?;
+        let response =
+            self.send(path, |url| self.http.post(url).json(body)).await.with_context(|| format!("POST {path}"))?;
         let status = response.status().as_u16();
         Ok((status, serde_json::from_str(&read_body(response).await?).unwrap_or(Value::Null)))
     }

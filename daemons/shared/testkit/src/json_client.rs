@@ -32,14 +32,21 @@ impl JsonClient {
     /// # Errors
     /// Socket errors, a closed connection, an error answer.
     pub async fn connect(ws_url: &str, login: &Login) -> anyhow::Result<Self> {
-        let (stream, _) = tokio::time::timeout(TEST_TIMEOUT, tokio_tungstenite::connect_async_with_config(ws_url, None, true)).await??;
+        let (stream, _) =
+            tokio::time::timeout(TEST_TIMEOUT, tokio_tungstenite::connect_async_with_config(ws_url, None, true))
+                .await??;
         let mut client = Self { stream, client_seq: 0, pending_events: VecDeque::new(), auto_ack: true };
         let params = json!({
-            "uid": login.uid, "token": login.token, "deviceId": login.device_id, "deviceFlag": login.device_flag, "clientTimestamp": 1_700_000_000_000_u64,
+            "uid": login.uid, "token": login.token, "deviceId": login.device_id, "deviceFlag": login.device_flag,
+                "clientTimestamp": 1_700_000_000_000_u64,
         });
         client.write(&json!({"jsonrpc": "2.0", "id": "connect", "method": "connect", "params": params})).await?;
         let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
-        let response = client.read(deadline).await?.context("no answer to connect")?.context("closed before the answer to connect")?;
+        let response = client
+            .read(deadline)
+            .await?
+            .context("no answer to connect")?
+            .context("closed before the answer to connect")?;
         if response["result"]["reasonCode"] != 1 {
             bail!("login of {} refused: {response}", login.uid);
         }
@@ -50,18 +57,25 @@ impl JsonClient {
     ///
     /// # Errors
     /// Socket errors.
-    pub async fn send(&mut self, channel_id: &str, channel_type: u8, client_msg_no: &str, payload: &[u8]) -> anyhow::Result<u32> {
+    pub async fn send(
+        &mut self,
+        channel_id: &str,
+        channel_type: u8,
+        client_msg_no: &str,
+        payload: &[u8],
+    ) -> anyhow::Result<u32> {
         self.client_seq += 1;
         let params = json!({
             "channelId": channel_id, "channelType": channel_type, "clientMsgNo": client_msg_no,
             "header": {"redDot": true}, "payload": STANDARD.encode(payload),
         });
-        self.write(&json!({"jsonrpc": "2.0", "id": self.client_seq.to_string(), "method": "send", "params": params})).await?;
+        self.write(&json!({"jsonrpc": "2.0", "id": self.client_seq.to_string(), "method": "send", "params": params}))
+            .await?;
         Ok(self.client_seq)
     }
 
-    /// Subscribes to a channel or unsubscribes from it. `method`: `subscribe` or `unsubscribe`. Returns the reason code of the answer. Events before
-    /// it are kept for later calls.
+    /// Subscribes to a channel or unsubscribes from it. `method`: `subscribe` or `unsubscribe`. Returns the reason code
+    /// of the answer. Events before it are kept for later calls.
     ///
     /// # Errors
     /// Socket errors, or no answer in time.
@@ -72,7 +86,9 @@ impl JsonClient {
         loop {
             let value = self.read(deadline).await?.context("no answer")?.context("closed before the answer")?;
             if value["id"] == "sub" {
-                return value["result"]["reasonCode"].as_u64().with_context(|| format!("not an answer to {method}: {value}"));
+                return value["result"]["reasonCode"]
+                    .as_u64()
+                    .with_context(|| format!("not an answer to {method}: {value}"));
             }
             let event = self.handle_frame(&value).await?;
             self.pending_events.push_back(event);
@@ -104,7 +120,8 @@ impl JsonClient {
             Some("recv") => {
                 let message = parse_message(params)?;
                 if self.auto_ack {
-                    let recvack = json!({"messageId": params["messageId"], "messageSeq": params["messageSeq"], "header": params["header"]});
+                    let recvack = json!({"messageId": params["messageId"], "messageSeq": params["messageSeq"],
+                        "header": params["header"]});
                     // If the server has closed the connection, the next read reports it.
                     drop(self.write(&json!({"jsonrpc": "2.0", "method": "recvack", "params": recvack})).await);
                 }
@@ -141,13 +158,19 @@ impl JsonClient {
                     None
                     | Some(
                         Ok(Ws::Close(_))
-                        | Err(tungstenite::Error::ConnectionClosed | tungstenite::Error::Protocol(_) | tungstenite::Error::Io(_)),
+                        | Err(
+                            tungstenite::Error::ConnectionClosed
+                            | tungstenite::Error::Protocol(_)
+                            | tungstenite::Error::Io(_),
+                        ),
                     ),
                 ) => {
                     return Ok(Some(None));
                 }
                 Ok(Some(Err(err))) => return Err(err.into()),
-                Ok(Some(Ok(Ws::Text(text)))) => return Ok(Some(Some(serde_json::from_str(&text).context("a text that is no JSON")?))),
+                Ok(Some(Ok(Ws::Text(text)))) => {
+                    return Ok(Some(Some(serde_json::from_str(&text).context("a text that is no JSON")?)));
+                }
                 Ok(Some(Ok(_))) => {}
             }
         }

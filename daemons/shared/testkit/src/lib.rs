@@ -1,6 +1,7 @@
 //! Shared parts of tests: a node of real processes, clients, drivers of SDKs, a webhook receiver.
 //!
-//! Tests always wait for a condition, with a deadline that only a broken build reaches. Nothing here sleeps to "let things settle".
+//! Tests always wait for a condition, with a deadline that only a broken build reaches. Nothing here sleeps to "let
+//! things settle".
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -32,7 +33,10 @@ pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// Errors of `poll`, or no result within [`TEST_TIMEOUT`].
-pub async fn wait_until<T>(description: &str, mut poll: impl AsyncFnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<T> {
+pub async fn wait_until<T>(
+    description: &str,
+    mut poll: impl AsyncFnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
     let result = async {
         loop {
             if let Some(result) = poll().await? {
@@ -44,7 +48,8 @@ pub async fn wait_until<T>(description: &str, mut poll: impl AsyncFnMut() -> any
     tokio::time::timeout(TEST_TIMEOUT, result).await.map_err(|_| anyhow::anyhow!("{description}: not in time"))?
 }
 
-/// Reports that a test cannot run on this machine. With `CI` in the environment this is a failure, because there all tests have to run.
+/// Reports that a test cannot run on this machine. With `CI` in the environment this is a failure, because there all
+/// tests have to run.
 ///
 /// # Panics
 /// With `CI` in the environment.

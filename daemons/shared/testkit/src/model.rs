@@ -1,4 +1,5 @@
-//! Reference model of conversations and commands, with which every answer of the server has to agree (`docs/protocol/semantics.md` §7, §9).
+//! Reference model of conversations and commands, with which every answer of the server has to agree
+//! (`docs/protocol/semantics.md` §7, §9).
 //!
 //! The model has no storage, no processes and no counters: it finds unread messages with a loop over all messages.
 
@@ -66,7 +67,8 @@ impl Model {
         self.logs.get(log).map_or(0, |log| u32::try_from(log.len()).unwrap_or(u32::MAX))
     }
 
-    /// Stores a message, or a command if `log` is a command log. The first message between two users creates their conversations.
+    /// Stores a message, or a command if `log` is a command log. The first message between two users creates their
+    /// conversations.
     pub fn send(&mut self, log: &ChannelKey, from: &str) {
         let previous_seq = self.last_seq(log);
         let channel_key = ChannelKey::new(log.routing_id(), log.kind);
@@ -80,11 +82,15 @@ impl Model {
             }
         }
         self.clock += 1;
-        self.logs.entry(log.clone()).or_default().push(Message { from: from.to_owned(), time: self.clock, is_deleted: false });
+        self.logs.entry(log.clone()).or_default().push(Message {
+            from: from.to_owned(),
+            time: self.clock,
+            is_deleted: false,
+        });
     }
 
-    /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown again. Returns whether the
-    /// member is new.
+    /// Adds a member, or adds it again. Older messages count as read. A new member's deleted conversation is shown
+    /// again. Returns whether the member is new.
     pub fn join(&mut self, uid: &str, channel: &ChannelKey) -> bool {
         let (last_seq, last_command_seq) = (self.last_seq(channel), self.last_seq(&Self::command_log(channel)));
         let state = self.states.entry((uid.to_owned(), channel.clone())).or_default();
@@ -141,12 +147,16 @@ impl Model {
     #[must_use]
     pub fn conversations(&self, uid: &str) -> Vec<ConversationView> {
         let mut found: Vec<(u64, ConversationView)> = Vec::new();
-        for ((_, channel), state) in self.states.iter().filter(|((owner, _), state)| owner == uid && state.has_conversation) {
+        for ((_, channel), state) in
+            self.states.iter().filter(|((owner, _), state)| owner == uid && state.has_conversation)
+        {
             let log = self.logs.get(channel).map(Vec::as_slice).unwrap_or_default();
             let visible = (1..).zip(log).filter(|(_, message)| !message.is_deleted);
-            let own_last_seq = (1..).zip(log).filter(|(_, message)| message.from == uid).map(|(seq, _)| seq).max().unwrap_or(0);
+            let own_last_seq =
+                (1..).zip(log).filter(|(_, message)| message.from == uid).map(|(seq, _)| seq).max().unwrap_or(0);
             let read_seq = state.read_seq.max(own_last_seq);
-            let mut visible_seqs: Vec<u32> = visible.map(|(seq, _)| seq).filter(|seq| *seq > state.deleted_seq).collect();
+            let mut visible_seqs: Vec<u32> =
+                visible.map(|(seq, _)| seq).filter(|seq| *seq > state.deleted_seq).collect();
             visible_seqs.reverse();
             let unread = u32::try_from(visible_seqs.iter().filter(|seq| **seq > read_seq).count()).unwrap_or(u32::MAX);
             if let (Some(last), false) = (log.last(), visible_seqs.is_empty()) {
@@ -160,7 +170,9 @@ impl Model {
     /// Returns the oldest commands that a user has not acknowledged, as command log and sequence.
     pub fn sync_commands(&mut self, uid: &str, limit: usize) -> Vec<(ChannelKey, u32)> {
         let mut commands: Vec<(ChannelKey, u32)> = Vec::new();
-        for ((_, channel), state) in self.states.iter().filter(|((owner, _), state)| owner == uid && state.receives_commands) {
+        for ((_, channel), state) in
+            self.states.iter().filter(|((owner, _), state)| owner == uid && state.receives_commands)
+        {
             let log = Self::command_log(channel);
             let stored = (1..).zip(self.logs.get(&log).map(Vec::as_slice).unwrap_or_default());
             let unacked = stored.filter(|(seq, command)| *seq > state.acked_command_seq && !command.is_deleted);
@@ -179,16 +191,22 @@ impl Model {
         commands
     }
 
-    /// Acknowledges the sync whose last or largest sequence is `seq`, or else the oldest sync. Older syncs are removed too.
-    /// If several syncs match, only the commands that are in all of them are acknowledged.
+    /// Acknowledges the sync whose last or largest sequence is `seq`, or else the oldest sync. Older syncs are removed
+    /// too. If several syncs match, only the commands that are in all of them are acknowledged.
     pub fn ack_commands(&mut self, uid: &str, seq: u32) {
-        let Some(unacked_syncs) = self.unacked_syncs.get_mut(uid).filter(|unacked_syncs| !unacked_syncs.is_empty()) else { return };
+        let Some(unacked_syncs) = self.unacked_syncs.get_mut(uid).filter(|unacked_syncs| !unacked_syncs.is_empty())
+        else {
+            return;
+        };
         let matches_seq = |sync: &Vec<(ChannelKey, u32)>| {
             sync.last().is_some_and(|(_, last)| *last == seq) || sync.iter().map(|(_, seq)| *seq).max() == Some(seq)
         };
         let newest = unacked_syncs.iter().rposition(matches_seq);
-        let matching: Vec<_> = unacked_syncs.drain(..=newest.unwrap_or(0)).filter(|sync| newest.is_none() || matches_seq(sync)).collect();
-        for (log, seq) in matching.first().into_iter().flatten().filter(|command| matching.iter().all(|sync| sync.contains(command))) {
+        let matching: Vec<_> =
+            unacked_syncs.drain(..=newest.unwrap_or(0)).filter(|sync| newest.is_none() || matches_seq(sync)).collect();
+        for (log, seq) in
+            matching.first().into_iter().flatten().filter(|command| matching.iter().all(|sync| sync.contains(command)))
+        {
             let channel = ChannelKey::new(log.routing_id(), log.kind);
             if let Some(state) = self.states.get_mut(&(uid.to_owned(), channel)) {
                 state.acked_command_seq = state.acked_command_seq.max(*seq);

@@ -57,7 +57,10 @@ impl Moderator {
             drop(is_hanging.clone().wait_for(|is_hanging| !is_hanging).await);
             let messages: Vec<Value> = serde_json::from_str(&body).unwrap_or_default();
             let verdict = |message: &Value| {
-                *request_counts.lock().entry(message["client_msg_no"].as_str().unwrap_or_default().to_owned()).or_default() += 1;
+                *request_counts
+                    .lock()
+                    .entry(message["client_msg_no"].as_str().unwrap_or_default().to_owned())
+                    .or_default() += 1;
                 let payload = STANDARD.decode(message["payload"].as_str().unwrap_or_default()).unwrap_or_default();
                 match &payload[..] {
                     b"damn" => json!({"allow": true, "payload": STANDARD.encode("****")}),

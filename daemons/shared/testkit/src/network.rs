@@ -34,12 +34,15 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Creates a command that runs on the machine. Its process id is that of the program, because every wrapper ends with an `exec`.
+    /// Creates a command that runs on the machine. Its process id is that of the program, because every wrapper ends
+    /// with an `exec`.
     pub fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("nsenter");
         command.arg(format!("--net={}", self.namespace.display()));
         if let Some(hosts_file) = &self.hosts_file {
-            command.args(["unshare", "--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(hosts_file);
+            command
+                .args(["unshare", "--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""])
+                .arg(hosts_file);
         }
         command.arg(program);
         command
@@ -47,7 +50,8 @@ impl Machine {
 }
 
 impl Network {
-    /// Creates a network with this number of machines. Name and addresses are derived from the process id, so that parallel runs do not conflict.
+    /// Creates a network with this number of machines. Name and addresses are derived from the process id, so that
+    /// parallel runs do not conflict.
     ///
     /// # Errors
     /// Not root, or `ip` (Debian package iproute2) is missing.
@@ -80,7 +84,11 @@ impl Network {
 
     /// Returns a machine. Numbers start at 1.
     pub fn machine(&self, number: u8) -> Machine {
-        Machine { ip: self.address(number), namespace: PathBuf::from(format!("/run/netns/{}n{number}", self.name)), hosts_file: None }
+        Machine {
+            ip: self.address(number),
+            namespace: PathBuf::from(format!("/run/netns/{}n{number}", self.name)),
+            hosts_file: None,
+        }
     }
 
     /// Pulls the cable of a machine, or plugs it in again. Open connections survive a short interruption.
@@ -91,8 +99,8 @@ impl Network {
         run_ip(&format!("link set {}v{number} {}", self.name, if is_up { "up" } else { "down" }))
     }
 
-    /// With `is_reachable` = false, blocks packets from machine `from` to machine `to`; with true, lets them through again.
-    /// The other direction is not affected.
+    /// With `is_reachable` = false, blocks packets from machine `from` to machine `to`; with true, lets them through
+    /// again. The other direction is not affected.
     ///
     /// # Errors
     /// `ip` has failed.
@@ -133,14 +141,16 @@ fn run_ip(args: &str) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    /// True when `to` refuses a connection within `timeout_s` (bash exits with 1). A refusal proves that packets pass in both directions.
+    /// True when `to` refuses a connection within `timeout_s` (bash exits with 1). A refusal proves that packets pass
+    /// in both directions.
     fn probe(network: &Network, from: u8, to: Ipv4Addr, timeout_s: &str) -> bool {
         let mut command = network.machine(from).command(Path::new("timeout"));
         command.args([timeout_s, "bash", "-c", &format!("exec 3<>/dev/tcp/{to}/9")]);
         command.stderr(std::process::Stdio::null()).status().unwrap().code() == Some(1)
     }
 
-    /// Waits long enough for TCP's retries after 1, 3, 7 and 15 s, because packets are lost for a moment after a cable is plugged in.
+    /// Waits long enough for TCP's retries after 1, 3, 7 and 15 s, because packets are lost for a moment after a cable
+    /// is plugged in.
     fn is_reachable(network: &Network, from: u8, to: Ipv4Addr) -> bool {
         probe(network, from, to, "20")
     }
@@ -158,9 +168,17 @@ mod tests {
         let first_ip = network.machine(1).ip;
         let second_ip = network.machine(2).ip;
         let host_ip = network.host_ip();
-        assert!(is_reachable(&network, 1, second_ip) && is_reachable(&network, 2, first_ip) && is_reachable(&network, 1, host_ip));
+        assert!(
+            is_reachable(&network, 1, second_ip)
+                && is_reachable(&network, 2, first_ip)
+                && is_reachable(&network, 1, host_ip)
+        );
         network.set_link_up(1, false).unwrap();
-        assert!(is_unreachable(&network, 1, host_ip) && is_unreachable(&network, 2, first_ip) && is_reachable(&network, 2, host_ip));
+        assert!(
+            is_unreachable(&network, 1, host_ip)
+                && is_unreachable(&network, 2, first_ip)
+                && is_reachable(&network, 2, host_ip)
+        );
         network.set_link_up(1, true).unwrap();
         assert!(is_reachable(&network, 1, host_ip) && is_reachable(&network, 2, first_ip));
         network.set_reachable(2, 1, false).unwrap();

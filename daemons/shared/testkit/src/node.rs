@@ -97,7 +97,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Like [`Node::start`], on data that `wkctl restore` restores from `backups`: a full backup, optionally with an incremental one.
+    /// Like [`Node::start`], on data that `wkctl restore` restores from `backups`: a full backup, optionally with an
+    /// incremental one.
     ///
     /// # Errors
     /// See [`Node::start`]. Also if the backups are refused.
@@ -106,8 +107,14 @@ impl Node {
         let config = dir.path().join("wukongim.yaml");
         std::fs::write(&config, config_text(dir.path(), NODE_ID, None, &options.extra_yaml))?;
         let mut restore = Command::new(bin_dir()?.join("wkctl"));
-        let output = restore.arg("restore").args(backups).arg("--config").arg(&config).stdin(Stdio::null()).output().await?;
-        anyhow::ensure!(output.status.success(), "wkctl restore: {}\n{}", output.status, String::from_utf8_lossy(&output.stderr));
+        let output =
+            restore.arg("restore").args(backups).arg("--config").arg(&config).stdin(Stdio::null()).output().await?;
+        anyhow::ensure!(
+            output.status.success(),
+            "wkctl restore: {}\n{}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        );
         let node = Self::spawn_in(dir, None, options, &[])?;
         node.wait_state("ready").await?;
         Ok(node)
@@ -137,13 +144,28 @@ impl Node {
     ///
     /// # Errors
     /// The supervisor cannot be spawned.
-    pub fn spawn_in(dir: tempfile::TempDir, machine: Option<Machine>, options: &Options, env: &[(&str, &str)]) -> anyhow::Result<Self> {
-        std::fs::write(dir.path().join("wukongim.yaml"), config_text(dir.path(), NODE_ID, machine.as_ref(), &options.extra_yaml))?;
+    pub fn spawn_in(
+        dir: tempfile::TempDir,
+        machine: Option<Machine>,
+        options: &Options,
+        env: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
+        std::fs::write(
+            dir.path().join("wukongim.yaml"),
+            config_text(dir.path(), NODE_ID, machine.as_ref(), &options.extra_yaml),
+        )?;
         let supervisor = spawn_supervisor(dir.path(), machine.as_ref(), env.iter().copied())?;
         let id_from_config = options.extra_yaml.lines().find_map(|line| line.trim().strip_prefix("nodeId: "));
-        let configured_id = env.iter().find(|(name, _)| *name == "WK_CLUSTER_NODEID").map(|(_, value)| *value).or(id_from_config);
+        let configured_id =
+            env.iter().find(|(name, _)| *name == "WK_CLUSTER_NODEID").map(|(_, value)| *value).or(id_from_config);
         let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        Ok(Self { dir, node_id: configured_id.and_then(|id| id.parse().ok()).unwrap_or(NODE_ID), machine, env, supervisor })
+        Ok(Self {
+            dir,
+            node_id: configured_id.and_then(|id| id.parse().ok()).unwrap_or(NODE_ID),
+            machine,
+            env,
+            supervisor,
+        })
     }
 
     /// Returns the folder of this node, with configuration, data, logs and runtime folder.
@@ -174,7 +196,11 @@ impl Node {
     ///
     /// # Errors
     /// The condition is not met within [`TEST_TIMEOUT`], or the supervisor has ended.
-    pub async fn wait_status(&self, description: &str, predicate: impl Fn(&Snapshot) -> bool) -> anyhow::Result<Snapshot> {
+    pub async fn wait_status(
+        &self,
+        description: &str,
+        predicate: impl Fn(&Snapshot) -> bool,
+    ) -> anyhow::Result<Snapshot> {
         let wait = async {
             loop {
                 if let Ok(channel) = wk_rpc::dial(self.runtime_dir().join("control.sock")).await
@@ -191,7 +217,9 @@ impl Node {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, wait).await.map_err(|_| anyhow::anyhow!("node is not {description}:\n{}", self.log_tail()))
+        tokio::time::timeout(TEST_TIMEOUT, wait)
+            .await
+            .map_err(|_| anyhow::anyhow!("node is not {description}:\n{}", self.log_tail()))
     }
 
     /// Waits for an overall state, such as `ready` or `down`.
@@ -277,7 +305,8 @@ impl Node {
         self.wait_status("back", |s| s.instances.iter().any(is_replaced)).await.map(drop)
     }
 
-    /// Kills every process of the node with SIGKILL, the supervisor first, like a power cut. Returns when all have ended.
+    /// Kills every process of the node with SIGKILL, the supervisor first, like a power cut. Returns when all have
+    /// ended.
     ///
     /// # Errors
     /// The processes cannot be found, or do not end.
@@ -290,13 +319,15 @@ impl Node {
         .await
     }
 
-    /// Sends a signal to every process of the node. The supervisor is the first, so that it does not restart the others.
+    /// Sends a signal to every process of the node. The supervisor is the first, so that it does not restart the
+    /// others.
     ///
     /// # Errors
     /// The processes cannot be found.
     pub fn signal_all(&self, signal: Signal) -> anyhow::Result<()> {
         let supervisor = self.supervisor.id();
-        for pid in supervisor.into_iter().chain(self.running_pids()?.into_iter().filter(|pid| Some(*pid) != supervisor)) {
+        for pid in supervisor.into_iter().chain(self.running_pids()?.into_iter().filter(|pid| Some(*pid) != supervisor))
+        {
             // The process may have ended by itself.
             kill(Pid::from_raw(i32::try_from(pid)?), signal).ok();
         }
@@ -340,7 +371,12 @@ impl Node {
     /// # Errors
     /// `wkctl` cannot be started, or hangs.
     pub async fn wkctl(&self, args: &[&str]) -> anyhow::Result<Output> {
-        let run = Command::new(bin_dir()?.join("wkctl")).arg("--runtime").arg(self.runtime_dir()).args(args).stdin(Stdio::null()).output();
+        let run = Command::new(bin_dir()?.join("wkctl"))
+            .arg("--runtime")
+            .arg(self.runtime_dir())
+            .args(args)
+            .stdin(Stdio::null())
+            .output();
         Ok(tokio::time::timeout(TEST_TIMEOUT * 3, run).await.with_context(|| format!("wkctl {args:?} hangs"))??)
     }
 
@@ -352,7 +388,12 @@ impl Node {
         let output = self.wkctl(args).await?;
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         if !output.status.success() {
-            bail!("wkctl {args:?}: {}\n{stdout}{}\n{}", output.status, String::from_utf8_lossy(&output.stderr), self.log_tail());
+            bail!(
+                "wkctl {args:?}: {}\n{stdout}{}\n{}",
+                output.status,
+                String::from_utf8_lossy(&output.stderr),
+                self.log_tail()
+            );
         }
         Ok(stdout)
     }
@@ -362,7 +403,9 @@ impl Node {
     /// # Errors
     /// The supervisor does not end in time.
     pub async fn wait_exit(&mut self) -> anyhow::Result<Option<i32>> {
-        let status = tokio::time::timeout(TEST_TIMEOUT * 3, self.supervisor.wait()).await.context("the supervisor does not end")??;
+        let status = tokio::time::timeout(TEST_TIMEOUT * 3, self.supervisor.wait())
+            .await
+            .context("the supervisor does not end")??;
         Ok(status.code())
     }
 
@@ -376,7 +419,8 @@ impl Node {
         self.wait_exit().await
     }
 
-    /// Returns the processes whose command line or environment names this node's folder. After a stop there must be none.
+    /// Returns the processes whose command line or environment names this node's folder. After a stop there must be
+    /// none.
     ///
     /// # Errors
     /// `/proc` cannot be read.
@@ -387,7 +431,8 @@ impl Node {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Children run in their own sessions, so kill every process whose command line or environment contains the folder.
+        // Children run in their own sessions, so kill every process whose command line or environment contains the
+        // folder.
         drop(self.supervisor.start_kill());
         for pid in self.running_pids().unwrap_or_default() {
             if let Ok(pid) = i32::try_from(pid) {
@@ -404,7 +449,8 @@ impl Drop for Node {
 fn signal_instance(instance: &InstanceStatus, signal: Signal) -> anyhow::Result<()> {
     // A signal to process 0 would reach the test itself and everything that it has started.
     anyhow::ensure!(instance.pid != 0, "{} does not run", instance.name);
-    kill(Pid::from_raw(i32::try_from(instance.pid)?), signal).with_context(|| format!("{signal} to {} ({})", instance.name, instance.pid))
+    kill(Pid::from_raw(i32::try_from(instance.pid)?), signal)
+        .with_context(|| format!("{signal} to {} ({})", instance.name, instance.pid))
 }
 
 /// Returns the last lines of all logs below a folder.
@@ -428,7 +474,9 @@ pub(crate) fn pids_using_dir(dir: &Path) -> anyhow::Result<Vec<u32>> {
     let own_pid = std::process::id();
     let mut found = Vec::new();
     for entry in std::fs::read_dir("/proc")?.flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()).filter(|&p| p != own_pid) else { continue };
+        let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse::<u32>().ok()).filter(|&p| p != own_pid) else {
+            continue;
+        };
         let text = [entry.path().join("cmdline"), entry.path().join("environ")]
             .iter()
             .flat_map(|p| std::fs::read(p).unwrap_or_default())
@@ -440,7 +488,11 @@ pub(crate) fn pids_using_dir(dir: &Path) -> anyhow::Result<Vec<u32>> {
     Ok(found)
 }
 
-fn spawn_supervisor<'a>(dir: &Path, machine: Option<&Machine>, env: impl IntoIterator<Item = (&'a str, &'a str)>) -> anyhow::Result<Child> {
+fn spawn_supervisor<'a>(
+    dir: &Path,
+    machine: Option<&Machine>,
+    env: impl IntoIterator<Item = (&'a str, &'a str)>,
+) -> anyhow::Result<Child> {
     let log = std::fs::OpenOptions::new().create(true).append(true).open(dir.join("supervisor.out"))?;
     let program = bin_dir()?.join("wksupervisor");
     let mut command = match machine {
@@ -466,9 +518,14 @@ fn config_text(dir: &Path, node_id: u16, machine: Option<&Machine>, extra_yaml: 
         + &default_section(extra_yaml, "cluster", &format!("  nodeId: {node_id}\n  addr: tcp://127.0.0.1:0\n"))
 }
 
-/// Returns a section of the configuration, or nothing if `extra_yaml` already has it. In that case `extra_yaml` must contain the whole section.
+/// Returns a section of the configuration, or nothing if `extra_yaml` already has it. In that case `extra_yaml` must
+/// contain the whole section.
 fn default_section(extra_yaml: &str, name: &str, lines: &str) -> String {
-    if extra_yaml.lines().any(|l| l.starts_with(&format!("{name}:"))) { String::new() } else { format!("{name}:\n{lines}") }
+    if extra_yaml.lines().any(|l| l.starts_with(&format!("{name}:"))) {
+        String::new()
+    } else {
+        format!("{name}:\n{lines}")
+    }
 }
 
 fn list_files(dir: &Path) -> Vec<PathBuf> {

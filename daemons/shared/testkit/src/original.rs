@@ -1,5 +1,6 @@
 //! Fake of the original WuKongIM server, for tests of the import.
-//! Its data and some of its behaviour were recorded from release 2.2.5 (`original/data.json`). The rest follows the original's source code.
+//! Its data and some of its behaviour were recorded from release 2.2.5 (`original/data.json`). The rest follows the
+//! original's source code.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -63,8 +64,12 @@ impl FakeOriginal {
     /// No socket can be opened.
     pub async fn start(token: &str) -> anyhow::Result<Self> {
         let mut data: Value = serde_json::from_str(include_str!("original/data.json"))?;
-        let list_entries: Vec<Value> =
-            data["lists"].as_object().into_iter().flatten().filter_map(|(path, uids)| list_creation_entry(path, uids)).collect();
+        let list_entries: Vec<Value> = data["lists"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter_map(|(path, uids)| list_creation_entry(path, uids))
+            .collect();
         data["entries"].as_array_mut().context("entries")?.extend(list_entries);
         let shared = Arc::new(Shared { data: Mutex::new(data), token: token.to_owned(), faults: Mutex::default() });
         let (addr, runtime) = serve(([127, 0, 0, 1], 0).into(), &shared)?;
@@ -77,8 +82,9 @@ impl FakeOriginal {
     /// Another process has taken the port.
     pub async fn crash_and_restart(&self) -> anyhow::Result<()> {
         let runtime = self.runtime.lock().take();
-        let shutdown =
-            tokio::task::spawn_blocking(|| runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(Duration::from_secs(5))));
+        let shutdown = tokio::task::spawn_blocking(|| {
+            runtime.into_iter().for_each(|runtime| runtime.shutdown_timeout(Duration::from_secs(5)))
+        });
         shutdown.await?;
         let listener = tokio::net::TcpListener::bind(self.addr).await?;
         drop(listener.accept().await?);
@@ -110,7 +116,8 @@ impl FakeOriginal {
             .sum()
     }
 
-    /// Adds a message to a channel's log, creating the log if needed. The default is a plain text from `user01`; `overrides` overrides fields.
+    /// Adds a message to a channel's log, creating the log if needed. The default is a plain text from `user01`;
+    /// `overrides` overrides fields.
     ///
     /// # Errors
     /// The data of the log has another form.
@@ -126,18 +133,26 @@ impl FakeOriginal {
                 let newest = logs.first().and_then(|log| log["created_at"].as_i64()).unwrap_or(1);
                 logs.insert(
                     0,
-                    json!({"channel_id": channel, "channel_type": channel_type, "last_message_seq": seq, "created_at": newest + 1}),
+                    json!({"channel_id": channel, "channel_type": channel_type, "last_message_seq": seq,
+                        "created_at": newest + 1}),
                 );
             }
         }
-        let id_offset =
-            data["messages"].as_object().into_iter().flatten().filter_map(|(_, rows)| rows.as_array()).map(Vec::len).sum::<usize>();
+        let id_offset = data["messages"]
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter_map(|(_, rows)| rows.as_array())
+            .map(Vec::len)
+            .sum::<usize>();
         let id_offset = i64::try_from(id_offset)? % (1 << 22);
         let id = first_id(wk_rpc::clock::unix_ms(), NodeId(0), 0) + id_offset;
         let rows = data["messages"].as_object_mut().context("messages")?.entry(key).or_insert_with(|| json!([]));
         let mut message = json!({
-            "header": {"no_persist": 0, "red_dot": 1, "sync_once": 0}, "setting": 0, "message_id": id, "client_msg_no": format!("later-{channel}-{seq}"),
-            "message_seq": seq, "from_uid": "user01", "expire": 0, "timestamp": 1_797_759_400 + seq, "payload": STANDARD.encode(format!("later {seq}")),
+            "header": {"no_persist": 0, "red_dot": 1, "sync_once": 0}, "setting": 0, "message_id": id,
+                "client_msg_no": format!("later-{channel}-{seq}"),
+            "message_seq": seq, "from_uid": "user01", "expire": 0, "timestamp": 1_797_759_400 + seq,
+                "payload": STANDARD.encode(format!("later {seq}")),
         });
         for (name, value) in overrides.as_object().into_iter().flatten() {
             message[name] = value.clone();
@@ -191,7 +206,10 @@ impl Drop for FakeOriginal {
 #[expect(clippy::disallowed_methods, reason = "the thread of a test may be busy or blocked while the server answers")]
 fn serve(addr: SocketAddr, shared: &Arc<Shared>) -> anyhow::Result<(SocketAddr, Runtime)> {
     let routes = Router::new()
-        .route("/cluster/nodes", get(async || Json(json!({"total": 1, "data": [{"id": NODE_ID, "is_leader": 1, "online": 1}]}))))
+        .route(
+            "/cluster/nodes",
+            get(async || Json(json!({"total": 1, "data": [{"id": NODE_ID, "is_leader": 1, "online": 1}]}))),
+        )
         .route("/cluster/users", get(async |data, query| list_page(data, query, "users")))
         .route("/cluster/devices", get(async |data, query| list_page(data, query, "devices")))
         .route("/cluster/channels", get(async |data, query| list_page(data, query, "channels")))
@@ -201,7 +219,10 @@ fn serve(addr: SocketAddr, shared: &Arc<Shared>) -> anyhow::Result<(SocketAddr, 
         .route("/cluster/messages", get(get_messages))
         .route("/cluster/allslot", get(get_slots))
         .route("/cluster/logs", get(get_log_entries))
-        .route("/user/systemuids", get(async |State(shared): State<Arc<Shared>>| Json(shared.data.lock()["system_accounts"].clone())))
+        .route(
+            "/user/systemuids",
+            get(async |State(shared): State<Arc<Shared>>| Json(shared.data.lock()["system_accounts"].clone())),
+        )
         .route("/plugins", get(async || Json(json!([{"no": "wk.plugin.ai", "version": "1.0"}]))))
         .route("/plugin/bind", get(async || Json(Value::Null)))
         .route("/channel/messagesync", post(message_sync))
@@ -234,23 +255,34 @@ fn query_u64(query: &HashMap<String, String>, name: &str) -> u64 {
     query.get(name).and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// Returns one page of a list, newest first. `offset_created_at` is the `created_at` of the last entry of the previous page.
+/// Returns one page of a list, newest first. `offset_created_at` is the `created_at` of the last entry of the previous
+/// page.
 fn list_page(State(shared): State<Arc<Shared>>, Query(query): Params, name: &str) -> Json<Value> {
-    let (after, limit) =
-        (query_u64(&query, "offset_created_at"), usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE));
+    let (after, limit) = (
+        query_u64(&query, "offset_created_at"),
+        usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE),
+    );
     let data = shared.data.lock();
-    let rows: Vec<&Value> =
-        data[name].as_array().into_iter().flatten().filter(|row| after == 0 || row["created_at"].as_u64() < Some(after)).collect();
+    let rows: Vec<&Value> = data[name]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|row| after == 0 || row["created_at"].as_u64() < Some(after))
+        .collect();
     let (more, mut rows) = (u8::from(rows.len() > limit), rows.into_iter().take(limit).cloned().collect::<Vec<_>>());
     for row in rows.iter_mut().filter(|_| name == "channels") {
-        let members_key = format!("{}/{}/subscribers", row["channel_id"].as_str().unwrap_or_default(), row["channel_type"]);
+        let members_key =
+            format!("{}/{}/subscribers", row["channel_id"].as_str().unwrap_or_default(), row["channel_type"]);
         row["subscriber_count"] = data["lists"][members_key].as_array().map_or(0, Vec::len).into();
     }
     Json(json!({"total": 0, "more": more, "data": if rows.is_empty() { Value::Null } else { rows.into() }}))
 }
 
 /// Returns a member list. An id with a slash gets 404, because the original would treat it as another path.
-async fn get_members(State(shared): State<Arc<Shared>>, Path((id, channel_type, list)): Path<(String, String, String)>) -> Response {
+async fn get_members(
+    State(shared): State<Arc<Shared>>,
+    Path((id, channel_type, list)): Path<(String, String, String)>,
+) -> Response {
     if id.contains('/') {
         return StatusCode::NOT_FOUND.into_response();
     }
@@ -262,7 +294,13 @@ async fn get_members(State(shared): State<Arc<Shared>>, Path((id, channel_type, 
 async fn get_conversations(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
     let uid = query.get("uid").map(|uid| uid.trim()).unwrap_or_default();
     let data = shared.data.lock();
-    let rows = data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid).cloned().collect::<Vec<_>>();
+    let rows = data["conversations"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter(|row| row["uid"] == uid)
+        .cloned()
+        .collect::<Vec<_>>();
     Json(json!({"total": 0, "data": rows}))
 }
 
@@ -281,8 +319,9 @@ async fn get_slots(State(shared): State<Arc<Shared>>) -> Response {
     let response_count = data["slot_answers"].as_u64().unwrap_or(0) + 1;
     data["slot_answers"] = response_count.into();
     let slot_ids = (0..SLOT_COUNT).filter(|slot| *slot != 1 || response_count.is_multiple_of(2));
-    let slots: Vec<Value> =
-        slot_ids.map(|slot| json!({"id": slot, "leader_id": NODE_ID, "log_index": slot_entries(&data, slot).count()})).collect();
+    let slots: Vec<Value> = slot_ids
+        .map(|slot| json!({"id": slot, "leader_id": NODE_ID, "log_index": slot_entries(&data, slot).count()}))
+        .collect();
     Json(json!({"total": slots.len(), "data": slots})).into_response()
 }
 
@@ -305,13 +344,19 @@ async fn get_log_entries(State(shared): State<Arc<Shared>>, Query(query): Params
     Json(json!({"logs": entries}))
 }
 
-/// Returns messages of all channels by id, or of one channel by sequence. This is the only route that returns the commands of a person channel.
-/// Messages have no flags, and their ids are strings.
+/// Returns messages of all channels by id, or of one channel by sequence. This is the only route that returns the
+/// commands of a person channel. Messages have no flags, and their ids are strings.
 async fn get_messages(State(shared): State<Arc<Shared>>, Query(query): Params) -> Json<Value> {
     let channel_filter = query.get("channel_id").map(|id| format!("{id}/{}", query_u64(&query, "channel_type")));
-    let (sort_field, offset) =
-        if channel_filter.is_some() { ("message_seq", "offset_message_seq") } else { ("message_id", "offset_message_id") };
-    let (after, limit) = (query_u64(&query, offset), usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE));
+    let (sort_field, offset) = if channel_filter.is_some() {
+        ("message_seq", "offset_message_seq")
+    } else {
+        ("message_id", "offset_message_id")
+    };
+    let (after, limit) = (
+        query_u64(&query, offset),
+        usize::try_from(query_u64(&query, "limit")).unwrap_or(PAGE_SIZE).clamp(1, PAGE_SIZE),
+    );
     let data = shared.data.lock();
     let logs = data["messages"]
         .as_object()
@@ -323,10 +368,12 @@ async fn get_messages(State(shared): State<Arc<Shared>>, Query(query): Params) -
         let mut row = row.clone();
         (row["channel_id"], row["channel_type"]) = (id.into(), channel_type.parse::<u8>().ok()?.into());
         row["is_stream"] = u8::from(row["setting"] == 2).into();
-        row.as_object_mut()?.retain(|sort_field, _| !matches!(sort_field.as_str(), "header" | "setting" | "event_meta"));
+        row.as_object_mut()?
+            .retain(|sort_field, _| !matches!(sort_field.as_str(), "header" | "setting" | "event_meta"));
         Some(row)
     };
-    let rows = logs.flat_map(|(log, rows)| rows.as_array().into_iter().flatten().filter_map(|message| row(log, message)));
+    let rows =
+        logs.flat_map(|(log, rows)| rows.as_array().into_iter().flatten().filter_map(|message| row(log, message)));
     let mut rows: Vec<Value> = rows.filter(|row| row[sort_field].as_u64() > Some(after)).collect();
     rows.sort_unstable_by_key(|row| row[sort_field].as_u64());
     rows.truncate(limit);
@@ -335,19 +382,32 @@ async fn get_messages(State(shared): State<Arc<Shared>>, Query(query): Params) -
     Json(json!({"total": 0, "data": rows}))
 }
 
-/// Returns the log of a channel. The id of a person channel consists of both uids, the one with the larger checksum first.
+/// Returns the log of a channel. The id of a person channel consists of both uids, the one with the larger checksum
+/// first.
 fn channel_log(data: &Value, login_uid: &str, channel_id: &str, channel_type: u64) -> Vec<Value> {
-    let id = if channel_type == 1 { wk_types::channel::person_channel_id(login_uid, channel_id) } else { channel_id.to_owned() };
+    let id = if channel_type == 1 {
+        wk_types::channel::person_channel_id(login_uid, channel_id)
+    } else {
+        channel_id.to_owned()
+    };
     data["messages"][format!("{id}/{channel_type}")].as_array().cloned().unwrap_or_default()
 }
 
-/// Returns messages of a channel. Start 0 means the newest messages in both pull modes. The first message of each answer has no flags.
+/// Returns messages of a channel. Start 0 means the newest messages in both pull modes. The first message of each
+/// answer has no flags.
 async fn message_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
     let text = |name: &str| body[name].as_str().unwrap_or_default();
-    let (start, limit) =
-        (body["start_message_seq"].as_u64().unwrap_or(0), usize::try_from(body["limit"].as_u64().unwrap_or(0)).unwrap_or(0));
+    let (start, limit) = (
+        body["start_message_seq"].as_u64().unwrap_or(0),
+        usize::try_from(body["limit"].as_u64().unwrap_or(0)).unwrap_or(0),
+    );
     let limit = limit.min(PAGE_SIZE);
-    let rows = channel_log(&shared.data.lock(), text("login_uid"), text("channel_id"), body["channel_type"].as_u64().unwrap_or(0));
+    let rows = channel_log(
+        &shared.data.lock(),
+        text("login_uid"),
+        text("channel_id"),
+        body["channel_type"].as_u64().unwrap_or(0),
+    );
     let seq = |row: &Value| row["message_seq"].as_u64().unwrap_or(0);
     let mut rows: Vec<Value> = match (start, body["pull_mode"].as_u64()) {
         (0, _) => rows.iter().skip(rows.len().saturating_sub(limit)).cloned().collect(),
@@ -357,13 +417,15 @@ async fn message_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>
     if let Some(first) = rows.first_mut() {
         first["header"] = json!({"no_persist": 0, "red_dot": 0, "sync_once": 0});
     }
-    Json(json!({"start_message_seq": start, "end_message_seq": 0, "more": u8::from(rows.len() >= limit), "messages": rows}))
+    Json(json!({"start_message_seq": start, "end_message_seq": 0, "more": u8::from(rows.len() >= limit),
+            "messages": rows}))
 }
 
 /// Returns the conversations that have messages the user has not deleted. The user's own messages count as read.
 async fn conversation_sync(State(shared): State<Arc<Shared>>, Json(body): Json<Value>) -> Json<Value> {
     let (data, uid) = (shared.data.lock(), body["uid"].as_str().unwrap_or_default());
-    let rows = data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid && row["type"] == 0);
+    let rows =
+        data["conversations"].as_array().into_iter().flatten().filter(|row| row["uid"] == uid && row["type"] == 0);
     let row = |row: &Value| {
         let (id, channel_type) = (row["channel_id"].as_str()?, row["channel_type"].as_u64()?);
         let channel = person_peer(id, uid).filter(|_| channel_type == 1).unwrap_or(id);
@@ -373,11 +435,13 @@ async fn conversation_sync(State(shared): State<Arc<Shared>>, Json(body): Json<V
         let contents = entries.filter_map(|entry| serde_json::from_str::<Value>(entry["data"].as_str()?).ok());
         let row_entries = contents.filter(|content| content["uid"] == uid && content["channelId"] == id);
         let deleted_seq = row_entries.filter_map(|content| content["deletedAtMsgSeq"].as_u64()).max().unwrap_or(0);
-        let (last, own_last_seq) = (seq(log.last()?), log.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0));
+        let (last, own_last_seq) =
+            (seq(log.last()?), log.iter().filter(|message| message["from_uid"] == uid).map(seq).max().unwrap_or(0));
         let read_seq = row["readed_to_msg_seq"].as_u64()?.max(own_last_seq);
         (deleted_seq < last).then(|| {
             json!({
-                "channel_id": channel, "channel_type": channel_type, "unread": last.saturating_sub(read_seq), "readed_to_msg_seq": read_seq, "last_msg_seq": last
+                "channel_id": channel, "channel_type": channel_type, "unread": last.saturating_sub(read_seq),
+                    "readed_to_msg_seq": read_seq, "last_msg_seq": last
             })
         })
     };

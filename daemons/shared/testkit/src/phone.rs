@@ -61,7 +61,14 @@ impl History {
 impl Phone {
     /// Creates a phone without messages.
     pub fn new(sdk: MobileSdk, uid: &str) -> Self {
-        Self { sdk, uid: uid.to_owned(), connection: None, channels: BTreeMap::new(), sync_version: 0, request_count: 0 }
+        Self {
+            sdk,
+            uid: uid.to_owned(),
+            connection: None,
+            channels: BTreeMap::new(),
+            sync_version: 0,
+            request_count: 0,
+        }
     }
 
     /// Logs in, and syncs the conversations with new messages.
@@ -70,9 +77,13 @@ impl Phone {
     /// The login or the sync failed.
     pub async fn connect(&mut self, node: &Node) -> anyhow::Result<()> {
         let (api, client) = (node.api().await?, Client::connect(node.tcp().await?, &Login::new(&self.uid)).await?);
-        let last_seqs = self.channels.iter().map(|((id, channel_type), history)| format!("{id}:{channel_type}:{}", history.newest_seq()));
+        let last_seqs = self
+            .channels
+            .iter()
+            .map(|((id, channel_type), history)| format!("{id}:{channel_type}:{}", history.newest_seq()));
         let last_seqs = last_seqs.collect::<Vec<_>>().join("|");
-        let body = json!({"uid": self.uid, "version": self.sync_version, "last_msg_seqs": last_seqs, "msg_count": self.sdk.recent_count()});
+        let body = json!({"uid": self.uid, "version": self.sync_version, "last_msg_seqs": last_seqs,
+            "msg_count": self.sdk.recent_count()});
         let response = api.post_ok("/conversation/sync", &body).await?;
         for conversation in response.as_array().into_iter().flatten() {
             let id = conversation["channel_id"].as_str().context("a channel")?.to_owned();
@@ -114,7 +125,8 @@ impl Phone {
         history.messages.extend(seqs.map(|seq| (format!("lost-{seq}"), seq)));
     }
 
-    /// Opens a channel and scrolls up as far as the app allows. Returns the sequences of the shown messages, from top to bottom.
+    /// Opens a channel and scrolls up as far as the app allows. Returns the sequences of the shown messages, from top
+    /// to bottom.
     ///
     /// # Errors
     /// A request failed, or the app shows no first page.
@@ -135,11 +147,14 @@ impl Phone {
         let mut attempts_left = PAGE_REQUESTS_MAX;
         loop {
             let page = self.local_page(channel, before_seq);
-            let Some(request) = self.sdk.next_request(&page, before_seq).filter(|_| attempts_left > 0) else { return Ok(page) };
+            let Some(request) = self.sdk.next_request(&page, before_seq).filter(|_| attempts_left > 0) else {
+                return Ok(page);
+            };
             let response = self.fetch(channel, request).await?;
             let is_error = self.sdk == MobileSdk::Ios && before_seq == 0 && response.is_empty();
             anyhow::ensure!(!is_error, "the app shows no first page of {channel:?}: nothing came for {request:?}");
-            attempts_left = if self.sdk.should_stop(&page, before_seq, request, &response) { 0 } else { attempts_left - 1 };
+            attempts_left =
+                if self.sdk.should_stop(&page, before_seq, request, &response) { 0 } else { attempts_left - 1 };
         }
     }
 
@@ -147,18 +162,21 @@ impl Phone {
     fn local_page(&self, channel: &Channel, before_seq: u64) -> Vec<u64> {
         let (sdk, history) = (self.sdk, self.channels.get(channel));
         let seqs = history.into_iter().flat_map(|history| history.messages.values().copied());
-        let mut seqs: Vec<u64> = seqs.filter(|seq| before_seq == 0 || sdk.sort_key(*seq) < sdk.sort_key(before_seq)).collect();
+        let mut seqs: Vec<u64> =
+            seqs.filter(|seq| before_seq == 0 || sdk.sort_key(*seq) < sdk.sort_key(before_seq)).collect();
         seqs.sort_unstable_by_key(|seq| sdk.sort_key(*seq));
         seqs.split_off(seqs.len().saturating_sub(sdk.page_size()))
     }
 
     async fn fetch(&mut self, channel: &Channel, request: SyncRange) -> anyhow::Result<Vec<u64>> {
         let body = json!({
-            "login_uid": self.uid, "channel_id": channel.0, "channel_type": channel.1, "start_message_seq": request.start,
+            "login_uid": self.uid, "channel_id": channel.0, "channel_type": channel.1,
+                "start_message_seq": request.start,
             "end_message_seq": request.end, "limit": self.sdk.page_size(), "pull_mode": u8::from(request.pull_newer),
         });
         self.request_count += 1;
-        let response = self.connection.as_ref().context("not connected")?.0.post_ok("/channel/messagesync", &body).await?;
+        let response =
+            self.connection.as_ref().context("not connected")?.0.post_ok("/channel/messagesync", &body).await?;
         self.channels.entry(channel.clone()).or_default().store(&response["messages"])
     }
 

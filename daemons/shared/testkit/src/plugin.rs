@@ -32,7 +32,8 @@ pub struct Plugin {
 pub async fn connect_host(node: &Node) -> anyhow::Result<HostClient<Channel>> {
     let name = InstanceName { daemon: Daemon::PluginHost, slot: 0 };
     let mut table = wk_rpc::table::watch(node.runtime_dir().join("node.sock"), "test", 0);
-    let socket = table.wait_for(|table| table.instance(name).filter(|row| row.is_dialable()).map(|row| row.link_socket.clone()));
+    let socket =
+        table.wait_for(|table| table.instance(name).filter(|row| row.is_dialable()).map(|row| row.link_socket.clone()));
     let socket = tokio::time::timeout(TEST_TIMEOUT, socket).await.context("the plugin host has no socket")?;
     Ok(HostClient::new(wk_rpc::dial(socket).await?))
 }
@@ -54,7 +55,9 @@ pub async fn wait_plugin(node: &Node, plugin_no: &str, predicate: impl Fn(&Row) 
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, poll).await.map_err(|_| anyhow::anyhow!("{plugin_no} is not as it should be:\n{}", node.log_tail()))
+    tokio::time::timeout(TEST_TIMEOUT, poll)
+        .await
+        .map_err(|_| anyhow::anyhow!("{plugin_no} is not as it should be:\n{}", node.log_tail()))
 }
 
 impl Plugin {
@@ -78,7 +81,10 @@ impl Plugin {
             .spawn()
             .with_context(|| format!("start the plugin {name}"))?;
         let plugin = Self { plugin_no: format!("wk.plugin.{name}"), child };
-        wait_plugin(node, &plugin.plugin_no, |row| row.status() == Status::Running && Some(row.pid) == plugin.child.id()).await?;
+        wait_plugin(node, &plugin.plugin_no, |row| {
+            row.status() == Status::Running && Some(row.pid) == plugin.child.id()
+        })
+        .await?;
         Ok(plugin)
     }
 

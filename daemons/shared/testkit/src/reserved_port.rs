@@ -5,7 +5,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use tokio::net::TcpSocket;
 
-/// Refuses connections until a listener binds the address, and again after that listener has closed. No other process gets the port meanwhile.
+/// Refuses connections until a listener binds the address, and again after that listener has closed. No other process
+/// gets the port meanwhile.
 #[derive(Debug)]
 pub struct ReservedPort {
     addr: SocketAddr,

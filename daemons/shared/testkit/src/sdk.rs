@@ -1,6 +1,8 @@
-//! Drivers for the published SDKs. Each user is a child process that reads commands and writes one JSON object per event.
+//! Drivers for the published SDKs. Each user is a child process that reads commands and writes one JSON object per
+//! event.
 //!
-//! The name of a test that uses them must begin with `sdk_`. `scripts/test` sets `WK_SDK_DIR` only for the parts that need it.
+//! The name of a test that uses them must begin with `sdk_`. `scripts/test` sets `WK_SDK_DIR` only for the parts that
+//! need it.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -32,11 +34,19 @@ pub enum Sdk {
 /// # Errors
 /// `WK_SDK_DIR` is not set (run `scripts/sdks`), or the library does not answer.
 pub async fn verify_signature(secret: &str, request: &RecordedRequest) -> anyhow::Result<String> {
-    let dir = PathBuf::from(Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
+    let dir = PathBuf::from(
+        Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?,
+    );
     let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-    let headers: BTreeMap<&str, String> = request.headers.iter().map(|(name, value)| (name.as_str(), text(value))).collect();
+    let headers: BTreeMap<&str, String> =
+        request.headers.iter().map(|(name, value)| (name.as_str(), text(value))).collect();
     let mut command = Command::new(dir.join("venv/bin/python"));
-    command.arg(dir.join("verify.py")).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit()).kill_on_drop(true);
+    command
+        .arg(dir.join("verify.py"))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::inherit())
+        .kill_on_drop(true);
     let mut child = command.spawn().context("start the library")?;
     let input = json!({"secret": secret, "headers": headers, "body": request.body}).to_string();
     child.stdin.take().context("stdin was piped")?.write_all(input.as_bytes()).await?;
@@ -68,7 +78,9 @@ impl SdkUser {
     /// # Errors
     /// See [`SdkUser::start`].
     pub async fn start_with_env(sdk: Sdk, name: &str, env: &[(&str, &Path)]) -> anyhow::Result<Self> {
-        let dir = PathBuf::from(Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?);
+        let dir = PathBuf::from(
+            Env::from_process().get("WK_SDK_DIR").context("WK_SDK_DIR is not set: eval \"$(scripts/sdks)\" first")?,
+        );
         let mut command = match sdk {
             Sdk::Js | Sdk::JsNext => {
                 let mut command = Command::new(dir.join("node"));
@@ -93,8 +105,13 @@ impl SdkUser {
             .with_context(|| format!("start the driver of {name}"))?;
         let stdin = child.stdin.take().context("stdin was piped")?;
         let stdout = child.stdout.take().context("stdout was piped")?;
-        let mut user =
-            Self { name: name.into(), _child: child, stdin, stdout_lines: BufReader::new(stdout).lines(), pending_events: Vec::new() };
+        let mut user = Self {
+            name: name.into(),
+            _child: child,
+            stdin,
+            stdout_lines: BufReader::new(stdout).lines(),
+            pending_events: Vec::new(),
+        };
         user.wait_event("up", |_| true).await?;
         Ok(user)
     }
@@ -113,7 +130,10 @@ impl SdkUser {
     /// # Errors
     /// There was no status in time.
     pub async fn login(&mut self, addr: &str, uid: &str, token: &str, device_flag: u8) -> anyhow::Result<Value> {
-        self.send_command(json!({"cmd": "connect", "addr": addr, "uid": uid, "token": token, "device_flag": device_flag})).await?;
+        self.send_command(
+            json!({"cmd": "connect", "addr": addr, "uid": uid, "token": token, "device_flag": device_flag}),
+        )
+        .await?;
         self.wait_event("status", |e| e["status"] == 1 || e["status"] == 3).await
     }
 
@@ -122,7 +142,8 @@ impl SdkUser {
     /// # Errors
     /// There was no answer in time.
     pub async fn send(&mut self, channel_id: &str, channel_type: u8, text: &str) -> anyhow::Result<Value> {
-        self.send_command(json!({"cmd": "send", "channel_id": channel_id, "channel_type": channel_type, "text": text})).await?;
+        self.send_command(json!({"cmd": "send", "channel_id": channel_id, "channel_type": channel_type, "text": text}))
+            .await?;
         self.wait_event("sendack", |_| true).await
     }
 
@@ -153,8 +174,11 @@ impl SdkUser {
             let line = tokio::time::timeout_at(deadline, self.stdout_lines.next_line())
                 .await
                 .with_context(|| format!("{}: no {event} came, but {:?}", self.name, self.pending_events))??
-                .with_context(|| format!("{}: driver ended before {event}; it said {:?}", self.name, self.pending_events))?;
-            let value: Value = serde_json::from_str(&line).with_context(|| format!("{}: not JSON: {line}", self.name))?;
+                .with_context(|| {
+                    format!("{}: driver ended before {event}; it said {:?}", self.name, self.pending_events)
+                })?;
+            let value: Value =
+                serde_json::from_str(&line).with_context(|| format!("{}: not JSON: {line}", self.name))?;
             if value["event"] == "failed" {
                 anyhow::bail!("{}: driver failed: {}", self.name, value["error"]);
             }

@@ -41,7 +41,8 @@ struct Unit {
 }
 
 impl SystemdNode {
-    /// Prepares folder, configuration and listeners of a node, without starting a daemon. `extra_yaml`: YAML lines, top-level keys.
+    /// Prepares folder, configuration and listeners of a node, without starting a daemon. `extra_yaml`: YAML lines,
+    /// top-level keys.
     ///
     /// # Errors
     /// There is no free port, or the folder cannot be written.
@@ -52,7 +53,9 @@ impl SystemdNode {
             listeners.push((daemon, TcpListener::bind("127.0.0.1:0")?));
         }
         let addr = |index: usize| {
-            listeners.get(index).map_or(Ok("127.0.0.1:0".parse()?), |(_, listener)| listener.local_addr().map_err(anyhow::Error::from))
+            listeners
+                .get(index)
+                .map_or(Ok("127.0.0.1:0".parse()?), |(_, listener)| listener.local_addr().map_err(anyhow::Error::from))
         };
         let root = dir.path().display();
         let tcp = addr(0)?;
@@ -60,8 +63,10 @@ impl SystemdNode {
         let http = addr(2)?;
         let manager = addr(3)?;
         let config = format!(
-            "rootDir: {root}\ndataDir: {root}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\nhttpAddr: {http}\nmanager:\n  addr: {manager}\n\
-             supervisor:\n  runtimeDir: {root}/r\ncluster:\n  nodeId: {NODE_ID}\n  addr: tcp://127.0.0.1:0\n{extra_yaml}\n"
+            "rootDir: {root}\ndataDir: {root}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\nhttpAddr: {http}\n\
+             manager:\n  addr: {manager}\n\
+             supervisor:\n  runtimeDir: {root}/r\ncluster:\n  nodeId: {NODE_ID}\n  addr: tcp://127.0.0.1:0\n\
+             {extra_yaml}\n"
         );
         std::fs::write(dir.path().join("wukongim.yaml"), config)?;
         Ok(Self { dir, listeners, units: BTreeMap::new() })
@@ -101,18 +106,29 @@ impl SystemdNode {
         // Left over from the previous process.
         drop(std::fs::remove_file(&path));
         let notify_socket = UnixDatagram::bind(&path)?;
-        let log = std::fs::OpenOptions::new().create(true).append(true).open(self.dir.path().join(format!("{name}.log")))?;
-        let listen_fds = self.listeners.iter().filter(|(daemon, _)| *daemon == name.daemon).map(|(_, listener)| listener.try_clone());
+        let log =
+            std::fs::OpenOptions::new().create(true).append(true).open(self.dir.path().join(format!("{name}.log")))?;
+        let listen_fds = self
+            .listeners
+            .iter()
+            .filter(|(daemon, _)| *daemon == name.daemon)
+            .map(|(_, listener)| listener.try_clone());
         let listen_fds: Vec<TcpListener> = listen_fds.collect::<std::io::Result<_>>()?;
         // LISTEN_PID must be the id of the process itself, which only a shell knows between fork and exec.
         let mut command = std::process::Command::new("/bin/sh");
         command.arg("-c").arg("export LISTEN_PID=$$; exec \"$@\"").arg("sh").arg(bin_dir()?.join(binary));
         command.arg("--config").arg(self.dir.path().join("wukongim.yaml")).args(args);
-        command.env_clear().env("NOTIFY_SOCKET", &path).env("WATCHDOG_USEC", "20000000").env("LISTEN_FDS", listen_fds.len().to_string());
+        command
+            .env_clear()
+            .env("NOTIFY_SOCKET", &path)
+            .env("WATCHDOG_USEC", "20000000")
+            .env("LISTEN_FDS", listen_fds.len().to_string());
         command.env("LISTEN_FDNAMES", vec!["public"; listen_fds.len()].join(":"));
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        let mappings =
-            (FIRST_FD..).zip(listen_fds).map(|(child_fd, listener)| FdMapping { parent_fd: OwnedFd::from(listener), child_fd }).collect();
+        let mappings = (FIRST_FD..)
+            .zip(listen_fds)
+            .map(|(child_fd, listener)| FdMapping { parent_fd: OwnedFd::from(listener), child_fd })
+            .collect();
         command.fd_mappings(mappings)?;
         let child = Command::from(command).kill_on_drop(true).spawn().with_context(|| format!("spawn {binary}"))?;
         self.units.insert(name, Unit { child, notify_socket });
@@ -147,7 +163,9 @@ impl SystemdNode {
             }
         };
         let result = tokio::time::timeout(TEST_TIMEOUT, listen).await.map_err(anyhow::Error::from).and_then(|r| r);
-        result.map(|()| notifications).map_err(|e| e.context(format!("{name} did not say {needle}\n{}", log_tail(self.dir.path()))))
+        result
+            .map(|()| notifications)
+            .map_err(|e| e.context(format!("{name} did not say {needle}\n{}", log_tail(self.dir.path()))))
     }
 
     /// Waits until a daemon has sent `READY=1`.
@@ -189,7 +207,11 @@ impl SystemdNode {
             (Some(code), _) => ("exit-code", "exited", code.to_string()),
             (None, Some(Ok(signal))) => {
                 let dumped = status.core_dumped();
-                (if dumped { "core-dump" } else { "signal" }, if dumped { "dumped" } else { "killed" }, signal.as_str().replace("SIG", ""))
+                (
+                    if dumped { "core-dump" } else { "signal" },
+                    if dumped { "dumped" } else { "killed" },
+                    signal.as_str().replace("SIG", ""),
+                )
             }
             (None, _) => bail!("{name} ended with {status}"),
         };
@@ -240,8 +262,9 @@ impl SystemdNode {
     /// # Errors
     /// There was no value in time.
     pub async fn wait_table<T>(&self, description: &str, select: impl FnMut(&Table) -> Option<T>) -> anyhow::Result<T> {
-        let (mut table, timeout_context) =
-            (self.watch_table(), || format!("the node table does not say {description}\n{}", log_tail(self.dir.path())));
+        let (mut table, timeout_context) = (self.watch_table(), || {
+            format!("the node table does not say {description}\n{}", log_tail(self.dir.path()))
+        });
         tokio::time::timeout(TEST_TIMEOUT, table.wait_for(select)).await.with_context(timeout_context)
     }
 
@@ -249,8 +272,16 @@ impl SystemdNode {
     ///
     /// # Errors
     /// There was no such row in time.
-    pub async fn wait_row(&self, name: InstanceName, description: &str, predicate: impl Fn(&Row) -> bool) -> anyhow::Result<Row> {
-        self.wait_table(&format!("that {name} is {description}"), |t| t.instance(name).filter(|row| predicate(row)).cloned()).await
+    pub async fn wait_row(
+        &self,
+        name: InstanceName,
+        description: &str,
+        predicate: impl Fn(&Row) -> bool,
+    ) -> anyhow::Result<Row> {
+        self.wait_table(&format!("that {name} is {description}"), |t| {
+            t.instance(name).filter(|row| predicate(row)).cloned()
+        })
+        .await
     }
 
     /// Waits until an instance is ready in the table.
@@ -286,7 +317,8 @@ impl SystemdNode {
         log_tail(self.dir.path())
     }
 
-    /// Returns the processes whose command line or environment contains this node's folder. After a stop there must be none.
+    /// Returns the processes whose command line or environment contains this node's folder. After a stop there must be
+    /// none.
     ///
     /// # Errors
     /// `/proc` cannot be read.

@@ -98,7 +98,8 @@ impl WebhookSink {
         Self::listen(None, port).await
     }
 
-    /// Like [`WebhookSink::start`], but events go to `on_event` and are not recorded. For load tests whose events would fill the memory.
+    /// Like [`WebhookSink::start`], but events go to `on_event` and are not recorded. For load tests whose events would
+    /// fill the memory.
     ///
     /// # Errors
     /// No socket can be opened.
@@ -143,8 +144,8 @@ impl WebhookSink {
         self.inner.status.store(status, Ordering::SeqCst);
     }
 
-    /// While `is_hanging` is true, requests are accepted but not answered, as if the backend hangs. Afterwards the waiting requests are recorded and
-    /// answered, unless the caller has disconnected.
+    /// While `is_hanging` is true, requests are accepted but not answered, as if the backend hangs. Afterwards the
+    /// waiting requests are recorded and answered, unless the caller has disconnected.
     pub fn set_hanging(&self, is_hanging: bool) {
         self.inner.is_hanging.send_replace(is_hanging);
     }
@@ -201,15 +202,20 @@ impl WebhookSink {
                 self.inner.changed.notified().await;
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, wait).await.map_err(|_| anyhow::anyhow!("the sink has only {:?}", self.events(event)))
+        tokio::time::timeout(TEST_TIMEOUT, wait)
+            .await
+            .map_err(|_| anyhow::anyhow!("the sink has only {:?}", self.events(event)))
     }
 }
 
-/// Starts a backend that answers requests of the datasource. If `handler` returns `None`, the request fails. Returns the value for `datasource.addr`.
+/// Starts a backend that answers requests of the datasource. If `handler` returns `None`, the request fails. Returns
+/// the value for `datasource.addr`.
 ///
 /// # Errors
 /// No socket can be opened.
-pub async fn start_datasource(handler: impl Fn(&Value) -> Option<Value> + Clone + Send + Sync + 'static) -> anyhow::Result<String> {
+pub async fn start_datasource(
+    handler: impl Fn(&Value) -> Option<Value> + Clone + Send + Sync + 'static,
+) -> anyhow::Result<String> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let addr = listener.local_addr()?;
     let handler = async move |request: String| match handler(&serde_json::from_str(&request).unwrap_or_default()) {
@@ -231,14 +237,23 @@ pub async fn start_system_uids_source(uids: &'static [&'static str]) -> anyhow::
     let handler = async move |request: String| {
         let request: Value = serde_json::from_str(&request).unwrap_or_default();
         let is_expected = request == serde_json::json!({"cmd": "getSystemUIDs", "data": {}});
-        if is_expected { (StatusCode::OK, serde_json::json!(uids).to_string()) } else { (StatusCode::BAD_REQUEST, String::new()) }
+        if is_expected {
+            (StatusCode::OK, serde_json::json!(uids).to_string())
+        } else {
+            (StatusCode::BAD_REQUEST, String::new())
+        }
     };
     let router = Router::new().route("/data", post(handler));
     tokio::spawn(async move { axum::serve(listener, router).await });
     Ok(format!("http://{addr}/data"))
 }
 
-async fn receive(State(inner): State<Arc<Inner>>, Query(query): Query<EventQuery>, headers: HeaderMap, body: String) -> Response {
+async fn receive(
+    State(inner): State<Arc<Inner>>,
+    Query(query): Query<EventQuery>,
+    headers: HeaderMap,
+    body: String,
+) -> Response {
     // An error means that the sink is gone, and nobody waits for the answer.
     drop(inner.is_hanging.subscribe().wait_for(|is_hanging| !is_hanging).await);
     let fault = *inner.fault.lock();

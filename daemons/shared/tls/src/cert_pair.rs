@@ -19,8 +19,8 @@ use crate::pem::{self, PemError};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// A warning is given this long before a certificate expires. Unit: s.
 const EXPIRY_WARNING_S: u64 = 14 * 24 * 3600;
-/// For a short-lived certificate, the warning comes later: when less than `1 / ENDING_PART` of its lifetime is left. Such certificates are usually
-/// renewed when a third is left, so a normal renewal causes no warning.
+/// For a short-lived certificate, the warning comes later: when less than `1 / ENDING_PART` of its lifetime is left.
+/// Such certificates are usually renewed when a third is left, so a normal renewal causes no warning.
 const EXPIRY_WARNING_DIVISOR: u64 = 4;
 
 /// Paths of a certificate and its key.
@@ -60,7 +60,8 @@ pub enum CertError {
     #[error("{} is damaged", .0.display())]
     Damaged(PathBuf),
     /// The file has no certificate or no key.
-    #[error("{} has no {}{}", .file.display(), if *.is_key { "private key" } else { "certificate" }, found_suffix(.found))]
+    #[error("{} has no {}{}", .file.display(), if *.is_key { "private key" } else { "certificate" },
+        found_suffix(.found))]
     Missing {
         /// The file.
         file: PathBuf,
@@ -93,19 +94,28 @@ impl CertError {
             }
             Self::Read { .. } => "put it there, or name the right file in tls.certFile and tls.keyFile".into(),
             Self::NotPem { file, format: "pkcs12", .. } => {
-                format!("openssl pkcs12 -in {0} -nodes -out {0}.pem, then use it as certFile and keyFile", file.display())
+                format!(
+                    "openssl pkcs12 -in {0} -nodes -out {0}.pem, then use it as certFile and keyFile",
+                    file.display()
+                )
             }
             Self::NotPem { file, is_key: key, .. } => {
-                format!("openssl {} -inform der -in {1} -out {1}.pem", if *key { "pkey" } else { "x509" }, file.display())
+                format!(
+                    "openssl {} -inform der -in {1} -out {1}.pem",
+                    if *key { "pkey" } else { "x509" },
+                    file.display()
+                )
             }
-            Self::Encrypted(file) => format!("openssl pkey -in {0} -out {0}.plain, readable by the user of the node alone", file.display()),
+            Self::Encrypted(file) => {
+                format!("openssl pkey -in {0} -out {0}.plain, readable by the user of the node alone", file.display())
+            }
             Self::Damaged(_) => "copy it again".into(),
             Self::Missing { .. } => "name the chain in tls.certFile and its key in tls.keyFile".into(),
             Self::UnsupportedKey(_) => "use RSA with 2048 to 8192 bits, ECDSA with P-256 or P-384, or Ed25519".into(),
             Self::KeyMismatch(_) => "take both from the same renewal".into(),
             Self::X509Version1(CertFiles { certificate, key }) => format!(
-                "openssl req -x509 -days 365 -key {} -out {} -subj /CN=im.example.com -addext subjectAltName=DNS:im.example.com, with your \
-                 name; or sign it with -extfile",
+                "openssl req -x509 -days 365 -key {} -out {} -subj /CN=im.example.com -addext \
+                 subjectAltName=DNS:im.example.com, with your name; or sign it with -extfile",
                 key.display(),
                 certificate.display()
             ),
@@ -176,25 +186,29 @@ pub struct CertPair {
 }
 
 impl CertPair {
-    /// Reads both files. The certificates may be in any order. They are sorted into a chain that begins with the certificate of the private key, and
-    /// in which each certificate is followed by its issuer.
+    /// Reads both files. The certificates may be in any order. They are sorted into a chain that begins with the
+    /// certificate of the private key, and in which each certificate is followed by its issuer.
     ///
     /// # Errors
     /// [`CertError`]. Dates are not checked here: see [`CertPair::validity`].
     pub fn read(files: &CertFiles) -> Result<Self, CertError> {
         let CertFiles { certificate: file, key } = files;
-        let found = pem::parse_certificates(&read_file(file)?).map_err(|err| CertError::from_pem_error(file, false, err))?;
+        let found =
+            pem::parse_certificates(&read_file(file)?).map_err(|err| CertError::from_pem_error(file, false, err))?;
         let private_key = pem::parse_key(&read_file(key)?).map_err(|err| CertError::from_pem_error(key, true, err))?;
         let signing_key = any_supported_type(&private_key).map_err(|_| CertError::UnsupportedKey(key.clone()))?;
         let parse = |der: &CertificateDer<'_>| Certificate::from_der(der).map_err(|_| CertError::Damaged(file.clone()));
         let mut certs = found.into_iter().map(|der| Ok((parse(&der)?, der))).collect::<Result<Vec<_>, CertError>>()?;
-        let own = |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], Arc::clone(&signing_key)).keys_match().is_ok();
+        let own = |der: &CertificateDer<'static>| {
+            CertifiedKey::new(vec![der.clone()], Arc::clone(&signing_key)).keys_match().is_ok()
+        };
         let Some(leaf) = certs.iter().position(|(_, der)| own(der)) else {
             // `keys_match` always fails for a version 1 certificate. Compare the keys here, to report the right error.
             let is_matching_v1 = |(parsed, _): &(Certificate, CertificateDer<'_>)| {
                 let tbs = parsed.tbs_certificate();
                 let key = tbs.subject_public_key_info().to_der().ok();
-                tbs.version() == Version::V1 && signing_key.public_key().is_some_and(|own| key.as_deref() == Some(own.as_ref()))
+                tbs.version() == Version::V1
+                    && signing_key.public_key().is_some_and(|own| key.as_deref() == Some(own.as_ref()))
             };
             return Err(if certs.iter().any(is_matching_v1) {
                 CertError::X509Version1(files.clone())
@@ -213,7 +227,12 @@ impl CertPair {
         chain.extend(certs.into_iter().map(|(_, der)| der));
         let validity = leaf.tbs_certificate().validity();
         let (not_before, not_after) = (validity.not_before.to_date_time(), validity.not_after.to_date_time());
-        Ok(Self { file: file.clone(), certified: Arc::new(CertifiedKey::new(chain, signing_key)), not_before, not_after })
+        Ok(Self {
+            file: file.clone(),
+            certified: Arc::new(CertifiedKey::new(chain, signing_key)),
+            not_before,
+            not_after,
+        })
     }
 
     /// Certificate and key for the handshake.
@@ -233,7 +252,8 @@ impl CertPair {
 
     /// Returns the validity at the time `now_s`, in seconds since 1970.
     pub fn validity(&self, now_s: u64) -> Validity {
-        let (not_before, not_after) = (self.not_before.unix_duration().as_secs(), self.not_after.unix_duration().as_secs());
+        let (not_before, not_after) =
+            (self.not_before.unix_duration().as_secs(), self.not_after.unix_duration().as_secs());
         let warning_s = EXPIRY_WARNING_S.min(not_after.saturating_sub(not_before) / EXPIRY_WARNING_DIVISOR);
         match now_s {
             now if now < not_before => Validity::NotYetValid,
@@ -253,12 +273,17 @@ impl CertPair {
         let file = self.file.display();
         let (is_serving, text, advice) = match self.validity(now_s) {
             Validity::Valid => return None,
-            Validity::Expiring => (true, format!("the certificate in {file} ends on {}", format_date(&self.not_after)), "renew it"),
-            Validity::Expired => {
-                (false, format!("the certificate in {file} has ended on {}, clients refuse it", format_date(&self.not_after)), "renew it")
+            Validity::Expiring => {
+                (true, format!("the certificate in {file} ends on {}", format_date(&self.not_after)), "renew it")
             }
+            Validity::Expired => (
+                false,
+                format!("the certificate in {file} has ended on {}, clients refuse it", format_date(&self.not_after)),
+                "renew it",
+            ),
             Validity::NotYetValid => {
-                let text = format!("the certificate in {file} begins on {}, clients refuse it", format_date(&self.not_before));
+                let text =
+                    format!("the certificate in {file} begins on {}, clients refuse it", format_date(&self.not_before));
                 (false, text, "look at the clock of this machine, or use another one until then")
             }
         };

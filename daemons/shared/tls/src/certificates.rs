@@ -1,4 +1,5 @@
-//! The TLS certificate in use. It is reloaded when its files change, so a renewal needs no restart and closes no connection.
+//! The TLS certificate in use. It is reloaded when its files change, so a renewal needs no restart and closes no
+//! connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +16,8 @@ use crate::cert_pair::{CertError, CertFiles, CertPair, CertProblem};
 
 /// Interval at which the files are read.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
-/// If a new problem is found, the files are read again after this delay before it is reported. A renewal writes one file after the other, so they may
-/// not match for a moment.
+/// If a new problem is found, the files are read again after this delay before it is reported. A renewal writes one
+/// file after the other, so they may not match for a moment.
 const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Certificate that is reloaded from its files. Cheap to clone; all clones share the certificate.
@@ -37,19 +38,22 @@ impl ResolvesServerCert for Inner {
 }
 
 impl Certificates {
-    /// Reads the files. If they are not usable, handshakes fail until the files are fixed. [`Certificates::watch`] reports the problem.
+    /// Reads the files. If they are not usable, handshakes fail until the files are fixed. [`Certificates::watch`]
+    /// reports the problem.
     pub fn open(files: CertFiles, now_s: u64) -> Self {
         let this = Self(Arc::new(Inner { files, current: ArcSwapOption::empty(), reload_now: Notify::new() }));
         this.0.reload(now_s);
         this
     }
 
-    /// Returns server settings that always use the current certificate. `protocols` are offered by ALPN. If the list is empty, ALPN is not used.
+    /// Returns server settings that always use the current certificate. `protocols` are offered by ALPN. If the list is
+    /// empty, ALPN is not used.
     ///
     /// # Panics
     /// Never: the provider has cipher suites for TLS 1.2 and 1.3.
     pub fn server_config(&self, protocols: &[&str]) -> Arc<ServerConfig> {
-        let builder = ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
+        let builder =
+            ServerConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
         let builder = builder.expect("the provider has cipher suites of TLS 1.2 and 1.3");
         let resolver: Arc<dyn ResolvesServerCert> = Arc::clone(&self.0) as _;
         let mut config = builder.with_no_client_auth().with_cert_resolver(resolver);
@@ -67,8 +71,8 @@ impl Certificates {
         self.0.reload_now.notify_one();
     }
 
-    /// Reloads the files periodically, and never returns. When a problem appears or changes, it is logged and passed to `report`. When it is gone,
-    /// `report` gets `None`.
+    /// Reloads the files periodically, and never returns. When a problem appears or changes, it is logged and passed to
+    /// `report`. When it is gone, `report` gets `None`.
     ///
     /// # Cancel safety
     /// The current certificate stays in use.
@@ -106,15 +110,16 @@ impl Inner {
         let current = self.current.load_full();
         let (next, problem) = choose(current.clone(), CertPair::read(&self.files).map(Arc::new), now_s);
         if let Some(next) = next.filter(|next| current.is_none_or(|current| !current.is_same(next))) {
-            tracing::info!(file = %self.files.certificate.display(), last_day = next.expiry_date(), "certificate in use");
+            tracing::info!(file = %self.files.certificate.display(), last_day = next.expiry_date(),
+                "certificate in use");
             self.current.store(Some(next));
         }
         problem
     }
 }
 
-/// Returns the certificate to use, and the problem to report. The old certificate stays in use if the new one cannot be read, or if the old one is
-/// valid now and the new one is not.
+/// Returns the certificate to use, and the problem to report. The old certificate stays in use if the new one cannot be
+/// read, or if the old one is valid now and the new one is not.
 fn choose(
     current: Option<Arc<CertPair>>,
     loaded: Result<Arc<CertPair>, CertError>,
@@ -130,9 +135,9 @@ fn choose(
         },
         Err(err) => Some(err.into()),
     };
-    let fallback = current
-        .as_ref()
-        .map(|old| (old.is_valid_at(now_s), format!("; still using the previous one, which ends on {}", old.expiry_date())));
+    let fallback = current.as_ref().map(|old| {
+        (old.is_valid_at(now_s), format!("; still using the previous one, which ends on {}", old.expiry_date()))
+    });
     let problem = rejection.map(|rejection| match fallback {
         Some((is_serving, fallback)) => CertProblem { is_serving, advice: rejection.advice + &fallback, ..rejection },
         None => rejection,

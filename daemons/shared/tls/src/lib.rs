@@ -1,7 +1,9 @@
-//! TLS certificates of a node. This crate reads them from PEM files, checks them, and replaces them while connections stay open.
+//! TLS certificates of a node. This crate reads them from PEM files, checks them, and replaces them while connections
+//! stay open.
 //!
-//! Parts: [`pem`] (parses the text), [`cert_pair`] (a certificate with its key, and its validity at a time), [`certificates`] (the pair in use, which is
-//! reloaded when its files change). The daemons that serve TLS and `wksupervisor check` use the same checks.
+//! Parts: [`pem`] (parses the text), [`cert_pair`] (a certificate with its key, and its validity at a time),
+//! [`certificates`] (the pair in use, which is reloaded when its files change). The daemons that serve TLS and
+//! `wksupervisor check` use the same checks.
 //!
 //! Invariants
 //! - An unusable pair never replaces a usable one.

@@ -37,7 +37,10 @@ pub(crate) fn parse_certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'sta
 pub(crate) fn parse_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     let text = decode_text(bytes)?;
     let sections = split_sections(&text);
-    let section = sections.iter().find(|section| section.label.ends_with("PRIVATE KEY")).ok_or_else(|| other_sections_error(&sections))?;
+    let section = sections
+        .iter()
+        .find(|section| section.label.ends_with("PRIVATE KEY"))
+        .ok_or_else(|| other_sections_error(&sections))?;
     // PKCS #8 has the word "ENCRYPTED" in the label. Older formats have it in a header line of the body.
     if section.label.starts_with("ENCRYPTED") || section.body.is_some_and(|body| body.contains("ENCRYPTED")) {
         return Err(PemError::Encrypted);
@@ -64,7 +67,9 @@ fn other_sections_error(sections: &[Section<'_>]) -> PemError {
 
 fn split_sections(text: &str) -> Vec<Section<'_>> {
     let (mut rest, mut found) = (text, Vec::new());
-    while let Some((label, after)) = rest.split_once("-----BEGIN ").and_then(|(_, after_begin)| after_begin.split_once("-----")) {
+    while let Some((label, after)) =
+        rest.split_once("-----BEGIN ").and_then(|(_, after_begin)| after_begin.split_once("-----"))
+    {
         let (body, tail) = match after.split_once(&format!("-----END {label}-----")) {
             Some((body, tail)) => (Some(body), tail),
             None => (None, after),
@@ -122,7 +127,8 @@ mod tests {
         assert_eq!(parse_key(&[0x30, 0x82, 4, 1, 2, 1, 0]).unwrap_err(), PemError::NotPem("der"));
         assert_eq!(parse_key(&[0x30, 0x82, 4, 1, 2, 1, 3]).unwrap_err(), PemError::NotPem("pkcs12"));
         assert_eq!(parse_key(KEY.replace("PRIVATE", "ENCRYPTED PRIVATE").as_bytes()).unwrap_err(), PemError::Encrypted);
-        let old = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES\n\nAAEC\n-----END RSA PRIVATE KEY-----";
+        let old = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES\n\nAAEC\n\
+            -----END RSA PRIVATE KEY-----";
         assert_eq!(parse_key(old.as_bytes()).unwrap_err(), PemError::Encrypted);
         for damaged in [KEY.replace("-----END", "--"), KEY.replace("AwQF", "Aw!F"), KEY.replace("AAEC\nAwQF\n", "")] {
             assert_eq!(parse_key(damaged.as_bytes()).unwrap_err(), PemError::Damaged, "{damaged}");

@@ -1,6 +1,7 @@
 //! JSON Web Tokens (RFC 7515, 7519), signed with HMAC. They are implemented here with `ring`, which TLS needs anyway.
 //!
-//! [`sign`] and [`verify`] work with any claims, and only with HS256. [`UserTokenKeys`] checks the tokens with which users log in.
+//! [`sign`] and [`verify`] work with any claims, and only with HS256. [`UserTokenKeys`] checks the tokens with which
+//! users log in.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
@@ -42,9 +43,15 @@ struct TokenParts<'a> {
 impl<'a> TokenParts<'a> {
     fn parse(token: &'a str) -> Result<Self, TokenError> {
         let (signing_input, signature) = token.rsplit_once('.').ok_or(TokenError::SegmentCount)?;
-        let (header, claims) = signing_input.split_once('.').filter(|(_, rest)| !rest.contains('.')).ok_or(TokenError::SegmentCount)?;
+        let (header, claims) =
+            signing_input.split_once('.').filter(|(_, rest)| !rest.contains('.')).ok_or(TokenError::SegmentCount)?;
         let signature = BASE64.decode(signature).map_err(|_| TokenError::Invalid)?;
-        Ok(Self { algorithm: decode::<Header>(header).ok_or(TokenError::Invalid)?.alg, claims, signing_input, signature })
+        Ok(Self {
+            algorithm: decode::<Header>(header).ok_or(TokenError::Invalid)?.alg,
+            claims,
+            signing_input,
+            signature,
+        })
     }
 
     fn is_signed_with(&self, key: &Key) -> bool {
@@ -95,7 +102,10 @@ mod tests {
         assert_eq!(verify::<Value>(&other, &token), Err(TokenError::Invalid));
         let parts: Vec<&str> = token.split('.').collect();
         let forged_claims = encode(&json!({"username": "boss"}));
-        for bad in [format!("{}.{forged_claims}.{}", parts[0], parts[2]), format!("{}.{}.", encode(&json!({"alg": "none"})), parts[1])] {
+        for bad in [
+            format!("{}.{forged_claims}.{}", parts[0], parts[2]),
+            format!("{}.{}.", encode(&json!({"alg": "none"})), parts[1]),
+        ] {
             assert_eq!(verify::<Value>(&key, &bad), Err(TokenError::Invalid), "{bad}");
         }
         for bad in ["", "x", "a.b", "a.b.c.d"] {

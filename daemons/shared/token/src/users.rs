@@ -11,7 +11,8 @@ use wk_types::{DeviceFlag, DeviceLevel, SYSTEM_UID};
 
 use crate::{TokenParts, decode};
 
-/// Maximum length of a token. It limits the CPU time that an unauthenticated client can make the node spend. Unit: bytes.
+/// Maximum length of a token. It limits the CPU time that an unauthenticated client can make the node spend. Unit:
+/// bytes.
 const TOKEN_BYTES_MAX: usize = 4 << 10;
 /// Time by which `nbf` may be ahead of the node's clock. Unit: ms.
 const NBF_TOLERANCE_MS: i64 = 60_000;
@@ -48,7 +49,9 @@ pub enum Refusal {
     Malformed,
     #[error("alg is not HS256, HS384 or HS512")]
     UnsupportedAlgorithm,
-    #[error("the signature does not match clients.secret: sign with the text of the secret, not decoded from base64 or hex")]
+    #[error(
+        "the signature does not match clients.secret: sign with the text of the secret, not decoded from base64 or hex"
+    )]
     BadSignature,
     #[error("sub is not the uid of this login")]
     SubjectMismatch,
@@ -91,8 +94,8 @@ struct Claims {
     exp: Value,
     iat: Value,
     nbf: Value,
-    /// Device class for which the token is valid. It is required. Otherwise a client that was logged out by `/user/device_quit` could reuse its token
-    /// with another device class.
+    /// Device class for which the token is valid. It is required. Otherwise a client that was logged out by
+    /// `/user/device_quit` could reuse its token with another device class.
     flag: Value,
     level: Value,
 }
@@ -101,7 +104,12 @@ impl UserTokenKeys {
     /// Creates the keys from `clients.secret`.
     #[must_use]
     pub fn new<'a>(secrets: impl IntoIterator<Item = &'a str>) -> Self {
-        Self(secrets.into_iter().map(|secret| ALGORITHMS.map(|(_, algorithm)| Key::new(algorithm, secret.as_bytes()))).collect())
+        Self(
+            secrets
+                .into_iter()
+                .map(|secret| ALGORITHMS.map(|(_, algorithm)| Key::new(algorithm, secret.as_bytes())))
+                .collect(),
+        )
     }
 
     /// True if there is at least one key and `token` has the three parts of a JWT. The signature is not checked.
@@ -117,8 +125,14 @@ impl UserTokenKeys {
     }
 
     fn verified_claims(&self, token: &str) -> Result<Claims, Refusal> {
-        let token_parts = (token.len() <= TOKEN_BYTES_MAX).then(|| TokenParts::parse(token).ok()).flatten().ok_or(Refusal::Malformed)?;
-        let algorithm = ALGORITHMS.iter().position(|(name, _)| *name == token_parts.algorithm).ok_or(Refusal::UnsupportedAlgorithm)?;
+        let token_parts = (token.len() <= TOKEN_BYTES_MAX)
+            .then(|| TokenParts::parse(token).ok())
+            .flatten()
+            .ok_or(Refusal::Malformed)?;
+        let algorithm = ALGORITHMS
+            .iter()
+            .position(|(name, _)| *name == token_parts.algorithm)
+            .ok_or(Refusal::UnsupportedAlgorithm)?;
         if !self.0.iter().any(|keys| token_parts.is_signed_with(&keys[algorithm])) {
             return Err(Refusal::BadSignature);
         }
@@ -133,23 +147,33 @@ impl UserTokenKeys {
         let Claims { sub, exp, iat, nbf, flag, level } = self.verified_claims(token)?;
         let require = |condition: bool, refusal| if condition { Ok(()) } else { Err(refusal) };
         let as_u8 = |claim: &Value| claim.as_u64().and_then(|number| u8::try_from(number).ok());
-        require(sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid), Refusal::SubjectMismatch)?;
-        // The system account may write to everybody. A backend might sign a token for it if it lets users choose their uids.
+        require(
+            sub == login.uid || sub.as_number().is_some_and(|number| number.to_string() == login.uid),
+            Refusal::SubjectMismatch,
+        )?;
+        // The system account may write to everybody. A backend might sign a token for it if it lets users choose their
+        // uids.
         require(login.uid != SYSTEM_UID, Refusal::SystemAccount)?;
         require(as_u8(&flag).ok_or(Refusal::InvalidFlag)? == login.flag.0, Refusal::FlagMismatch)?;
         let level = if level.is_null() { 0 } else { as_u8(&level).ok_or(Refusal::InvalidLevel)? };
-        // COMPAT: `exp` is always read as seconds. Libraries compute it from an `iat` in milliseconds, and such tokens would expire at once.
-        require(exp.as_f64().ok_or(Refusal::InvalidExpiry)? * 1000.0 >= login.now_ms.saturating_add(1) as f64, Refusal::Expired)?;
+        // COMPAT: `exp` is always read as seconds. Libraries compute it from an `iat` in milliseconds, and such tokens
+        // would expire at once.
+        require(
+            exp.as_f64().ok_or(Refusal::InvalidExpiry)? * 1000.0 >= login.now_ms.saturating_add(1) as f64,
+            Refusal::Expired,
+        )?;
         let latest_ms = login.now_ms.saturating_add(NBF_TOLERANCE_MS) as f64;
         let not_before = nbf.as_f64().or_else(|| nbf.as_str()?.parse().ok());
         require(not_before.is_none_or(|time| to_unix_ms(time, login.uid) <= latest_ms), Refusal::NotYetValid)?;
-        let issued_ms = if iat.is_null() { 0.0 } else { to_unix_ms(iat.as_f64().ok_or(Refusal::InvalidIssuedAt)?, login.uid) };
+        let issued_ms =
+            if iat.is_null() { 0.0 } else { to_unix_ms(iat.as_f64().ok_or(Refusal::InvalidIssuedAt)?, login.uid) };
         require(login.signed_out_ms == 0 || issued_ms >= login.signed_out_ms as f64, Refusal::SignedOut)?;
         Ok(if level == DeviceLevel::MASTER.0 { DeviceLevel::MASTER } else { DeviceLevel::SLAVE })
     }
 }
 
-/// Converts `iat` or `nbf` to ms since 1970. They should be seconds, but some backends write milliseconds or smaller units.
+/// Converts `iat` or `nbf` to ms since 1970. They should be seconds, but some backends write milliseconds or smaller
+/// units.
 fn to_unix_ms(time: f64, uid: &str) -> f64 {
     static WRONG_UNIT: LogRateLimiter = LogRateLimiter::every(WARN_INTERVAL);
     if time <= SECONDS_MAX {
@@ -159,7 +183,8 @@ fn to_unix_ms(time: f64, uid: &str) -> f64 {
         tracing::warn!(
             uid,
             suppressed,
-            "iat or nbf of a signed token is in milliseconds or smaller units: write seconds, or the token may never expire"
+            "iat or nbf of a signed token is in milliseconds or smaller units: write seconds, or the token may never \
+             expire"
         );
     }
     [time, time / 1e3].into_iter().find(|ms| *ms <= SECONDS_MAX * 1000.0).unwrap_or(time / 1e6)
@@ -184,7 +209,8 @@ mod tests {
     fn verify_with(overrides: &Value, login: &Login<'_>) -> Result<DeviceLevel, Refusal> {
         let mut claims = json!({"sub": "ann", "exp": 51, "flag": 1});
         claims.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
-        UserTokenKeys::new(["another one, which is being replaced", SECRET]).verify_login(&sign_claims(SECRET, &claims), login)
+        UserTokenKeys::new(["another one, which is being replaced", SECRET])
+            .verify_login(&sign_claims(SECRET, &claims), login)
     }
 
     #[test]
@@ -209,7 +235,10 @@ mod tests {
         ] {
             assert_eq!(verify_with(&claims, &ANN), expected, "{claims}");
         }
-        assert_eq!(verify_with(&json!({"sub": SYSTEM_UID}), &Login { uid: SYSTEM_UID, ..ANN }), Err(Refusal::SystemAccount));
+        assert_eq!(
+            verify_with(&json!({"sub": SYSTEM_UID}), &Login { uid: SYSTEM_UID, ..ANN }),
+            Err(Refusal::SystemAccount)
+        );
         assert_eq!(verify_with(&json!({"sub": 4711}), &Login { uid: "4711", ..ANN }), slave);
         assert_eq!(verify_with(&json!({"flag": 7}), &Login { flag: DeviceFlag(7), ..ANN }), slave);
     }
@@ -218,13 +247,19 @@ mod tests {
     fn sign_out_revokes_earlier_tokens_in_any_iat_unit() {
         const SIGNED_OUT_MS: i64 = 1_800_000_000_500;
         let signed_out = Login { signed_out_ms: SIGNED_OUT_MS, now_ms: SIGNED_OUT_MS + 1_000, ..ANN };
-        let refusal_for_iat = |iat: Value| verify_with(&json!({"exp": 1_800_003_600, "iat": iat, "nbf": iat}), &signed_out).err();
-        for (before, after) in [(json!(1_800_000_000), json!(1_800_000_001)), (json!(1_800_000_000.25), json!(1_800_000_000.5))] {
+        let refusal_for_iat =
+            |iat: Value| verify_with(&json!({"exp": 1_800_003_600, "iat": iat, "nbf": iat}), &signed_out).err();
+        for (before, after) in
+            [(json!(1_800_000_000), json!(1_800_000_001)), (json!(1_800_000_000.25), json!(1_800_000_000.5))]
+        {
             assert_eq!((refusal_for_iat(before), refusal_for_iat(after)), (Some(Refusal::SignedOut), None));
         }
         for unit in [1, 1_000, 1_000_000] {
             assert_eq!(
-                (refusal_for_iat(json!((SIGNED_OUT_MS - 1) * unit)), refusal_for_iat(json!((SIGNED_OUT_MS + 1) * unit))),
+                (
+                    refusal_for_iat(json!((SIGNED_OUT_MS - 1) * unit)),
+                    refusal_for_iat(json!((SIGNED_OUT_MS + 1) * unit))
+                ),
                 (Some(Refusal::SignedOut), None)
             );
         }
@@ -242,8 +277,13 @@ mod tests {
             )
         };
         for (name, algorithm) in ALGORITHMS {
-            assert_eq!(UserTokenKeys::new([SECRET]).verify_login(&token(name, algorithm), &ANN), Ok(DeviceLevel::SLAVE));
-            for user_token_keys in [UserTokenKeys::default(), UserTokenKeys::new(["another secret of thirty-two characters"])] {
+            assert_eq!(
+                UserTokenKeys::new([SECRET]).verify_login(&token(name, algorithm), &ANN),
+                Ok(DeviceLevel::SLAVE)
+            );
+            for user_token_keys in
+                [UserTokenKeys::default(), UserTokenKeys::new(["another secret of thirty-two characters"])]
+            {
                 assert_eq!(user_token_keys.verify_login(&token(name, algorithm), &ANN), Err(Refusal::BadSignature));
             }
         }

@@ -1,7 +1,8 @@
 //! Buckets: the units in which users and channels are distributed over workers and nodes.
 //!
-//! The bucket of a key is `crc32(key) mod 1024`. Each worker of a pool has a number, its *slot*. The worker that owns a bucket is found by rendezvous
-//! hashing over the slots of the pool. So when a worker is added, buckets move only to the new worker.
+//! The bucket of a key is `crc32(key) mod 1024`. Each worker of a pool has a number, its *slot*. The worker that owns a
+//! bucket is found by rendezvous hashing over the slots of the pool. So when a worker is added, buckets move only to
+//! the new worker.
 
 /// Number of buckets, fixed for the life of a cluster (`docs/links-and-moves.md` §7).
 pub const BUCKETS: u16 = 1024;

@@ -1,4 +1,5 @@
-//! Channel types, reserved names and the internal ids of person, agent and command channels (`docs/protocol/semantics.md` §1).
+//! Channel types, reserved names and the internal ids of person, agent and command channels
+//! (`docs/protocol/semantics.md` §1).
 
 use std::borrow::Cow;
 use std::fmt;
@@ -7,13 +8,14 @@ use std::fmt;
 pub const SYSTEM_UID: &str = "____system";
 /// Device id of messages that come from the HTTP API.
 pub const SYSTEM_DEVICE_ID: &str = "____device";
-/// Suffix of command channels. The channel `<internal id>____cmd` stores its messages separately from the channel `<internal id>`.
+/// Suffix of command channels. The channel `<internal id>____cmd` stores its messages separately from the channel
+/// `<internal id>`.
 pub const CMD_SUFFIX: &str = "____cmd";
 /// Channel for commands that go only to online users. Its type is 8 ([`ChannelType::TEMP`]).
 pub const ONLINE_CMD_CHANNEL: &str = "systemcmdonline";
 
-/// Data channel to which a connection subscribes to get updates of edited messages. Clients cannot use this id directly, because `#` is not allowed
-/// in their channel ids.
+/// Data channel to which a connection subscribes to get updates of edited messages. Clients cannot use this id
+/// directly, because `#` is not allowed in their channel ids.
 pub const EDITS_CHANNEL: &str = "#message_updates";
 
 /// Channel type, as a number on the wire. It is not an enum, because unknown types are allowed and behave like groups.
@@ -50,7 +52,8 @@ impl ChannelType {
 /// Internal identity of a channel: the id it is stored under and its type.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ChannelKey {
-    /// Internal id. For person and agent channels it has both uids, as `a@b`. For command channels it ends with [`CMD_SUFFIX`].
+    /// Internal id. For person and agent channels it has both uids, as `a@b`. For command channels it ends with
+    /// [`CMD_SUFFIX`].
     pub id: Box<str>,
     /// Channel type.
     pub kind: ChannelType,
@@ -62,7 +65,8 @@ impl ChannelKey {
         Self { id: id.into(), kind }
     }
 
-    /// The id that decides bucket and owner: the id without [`CMD_SUFFIX`], so that a command channel has the same owner as its base channel.
+    /// The id that decides bucket and owner: the id without [`CMD_SUFFIX`], so that a command channel has the same
+    /// owner as its base channel.
     pub fn routing_id(&self) -> &str {
         base_id(&self.id)
     }
@@ -89,14 +93,16 @@ pub fn base_id(id: &str) -> &str {
     id.strip_suffix(CMD_SUFFIX).unwrap_or(id)
 }
 
-/// Returns the internal id of the person channel of two users, as `first@second`. The uid with the larger CRC-32 comes first. If the checksums are
-/// equal, the uid that is larger in byte order comes first. The order of the arguments does not matter.
+/// Returns the internal id of the person channel of two users, as `first@second`. The uid with the larger CRC-32 comes
+/// first. If the checksums are equal, the uid that is larger in byte order comes first. The order of the arguments does
+/// not matter.
 pub fn person_channel_id(a: &str, b: &str) -> String {
     let rank = |s: &str| (crc32fast::hash(s.as_bytes()), s.to_owned());
     if rank(a) >= rank(b) { format!("{a}@{b}") } else { format!("{b}@{a}") }
 }
 
-/// The two uids of a person channel's internal id (command suffix allowed), or `None` when it does not have exactly two parts.
+/// The two uids of a person channel's internal id (command suffix allowed), or `None` when it does not have exactly two
+/// parts.
 #[must_use]
 pub fn person_parts(internal_id: &str) -> Option<(&str, &str)> {
     let mut parts = base_id(internal_id).split('@');
@@ -106,7 +112,8 @@ pub fn person_parts(internal_id: &str) -> Option<(&str, &str)> {
     }
 }
 
-/// Returns the other user of a person channel. `None`: the id does not consist of two uids, or `uid` is not one of them.
+/// Returns the other user of a person channel. `None`: the id does not consist of two uids, or `uid` is not one of
+/// them.
 pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
     match person_parts(internal_id)? {
         (a, b) if a == uid => Some(b),
@@ -115,8 +122,8 @@ pub fn person_peer<'a>(internal_id: &'a str, uid: &str) -> Option<&'a str> {
     }
 }
 
-/// Converts the channel id that a sender gave (`external_id`) to the internal id. For person and agent channels, the internal id has both uids. Other ids
-/// are unchanged (`docs/protocol/client.md` §9.2, §9.3).
+/// Converts the channel id that a sender gave (`external_id`) to the internal id. For person and agent channels, the
+/// internal id has both uids. Other ids are unchanged (`docs/protocol/client.md` §9.2, §9.3).
 pub fn internal_id<'a>(kind: ChannelType, external_id: &'a str, sender: &str) -> Cow<'a, str> {
     match kind {
         ChannelType::PERSON => Cow::Owned(person_channel_id(external_id, sender)),
@@ -128,8 +135,8 @@ pub fn internal_id<'a>(kind: ChannelType, external_id: &'a str, sender: &str) ->
     }
 }
 
-/// Converts an internal id back to the channel id that the sender gave, without the command suffix. `external_id` is the id from the sender's request if it
-/// cannot be derived from the internal id. Otherwise `external_id` is empty.
+/// Converts an internal id back to the channel id that the sender gave, without the command suffix. `external_id` is
+/// the id from the sender's request if it cannot be derived from the internal id. Otherwise `external_id` is empty.
 ///
 /// Temporary channels keep the suffix, because a command to a list of users has no base channel.
 pub fn external_id<'a>(kind: ChannelType, internal_id: &'a str, external_id: &'a str, sender: &str) -> &'a str {
@@ -155,12 +162,15 @@ pub enum Recipients<'a> {
     Members(Option<&'a str>),
 }
 
-/// Returns the user who receives the messages of `sender` because the channel id names this user. That user's deny list applies to them.
+/// Returns the user who receives the messages of `sender` because the channel id names this user. That user's deny list
+/// applies to them.
 pub fn addressee<'a>(kind: ChannelType, channel_id: &'a str, sender: &str) -> Option<&'a str> {
     let base = base_id(channel_id);
     match kind {
         ChannelType::PERSON | ChannelType::AGENT => person_peer(channel_id, sender),
-        ChannelType::CUSTOMER_SERVICE => base.split_once('|').map(|(visitor, _)| visitor).filter(|uid| !uid.is_empty() && *uid != sender),
+        ChannelType::CUSTOMER_SERVICE => {
+            base.split_once('|').map(|(visitor, _)| visitor).filter(|uid| !uid.is_empty() && *uid != sender)
+        }
         ChannelType::VISITORS => Some(base).filter(|uid| *uid != sender),
         _ => None,
     }
@@ -195,10 +205,11 @@ impl DeviceFlag {
 pub struct DeviceLevel(pub u8);
 
 impl DeviceLevel {
-    /// A user may have several connections of this device class. A new login disconnects only connections with the same device id.
+    /// A user may have several connections of this device class. A new login disconnects only connections with the same
+    /// device id.
     pub const SLAVE: Self = Self(0);
-    /// A user may have only one connection of this device class. While it exists, messages to the user are not reported to the backend as offline
-    /// messages.
+    /// A user may have only one connection of this device class. While it exists, messages to the user are not reported
+    /// to the backend as offline messages.
     pub const MASTER: Self = Self(1);
 }
 
@@ -221,9 +232,12 @@ mod tests {
 
     #[test]
     fn person_ids_do_not_depend_on_the_order() {
-        for (a, b, id) in
-            [("u1", "u2", "u2@u1"), ("alice", "bob", "bob@alice"), ("u1", SYSTEM_UID, "u1@____system"), ("l98cu", "pvdba", "pvdba@l98cu")]
-        {
+        for (a, b, id) in [
+            ("u1", "u2", "u2@u1"),
+            ("alice", "bob", "bob@alice"),
+            ("u1", SYSTEM_UID, "u1@____system"),
+            ("l98cu", "pvdba", "pvdba@l98cu"),
+        ] {
             assert_eq!(person_channel_id(a, b), id);
             assert_eq!(person_channel_id(b, a), id);
         }

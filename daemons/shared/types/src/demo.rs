@@ -1,5 +1,5 @@
-//! Ids of the users and channels of the chat demo. Each anonymous visitor gets a *session* with its own demo users. They can write only to users and
-//! channels of the same session.
+//! Ids of the users and channels of the chat demo. Each anonymous visitor gets a *session* with its own demo users.
+//! They can write only to users and channels of the same session.
 
 /// Length of a session id, in lower-case hexadecimal digits.
 pub const SESSION_DIGITS: usize = 12;
@@ -14,8 +14,9 @@ pub fn make_id(name: &str, session: &str) -> String {
 /// Session of a demo user or channel. `None`: the id does not belong to the demo.
 pub fn parse_session(id: &str) -> Option<&str> {
     let (name, session) = id.strip_prefix("demo-")?.rsplit_once('-')?;
-    let is_demo_id =
-        NAMES.contains(&name) && session.len() == SESSION_DIGITS && session.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
+    let is_demo_id = NAMES.contains(&name)
+        && session.len() == SESSION_DIGITS
+        && session.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     is_demo_id.then_some(session)
 }
 
@@ -30,13 +31,24 @@ mod tests {
 
     #[test]
     fn demo_users_reach_only_their_own_session() {
-        let (ann, ben, other) = (make_id("ann", "0123456789ab"), make_id("ben", "0123456789ab"), make_id("ben", "ba9876543210"));
-        assert!(can_send_to(&ann, &ben) && can_send_to("ann", "ben") && can_send_to("ann", &ben) && can_send_to("demo-ann", "ben"));
-        for target in [&other, "ben", "", "demo-", "____system", "systemcmdonline", "demo-0123456789ab", "x-0123456789ab"] {
+        let (ann, ben, other) =
+            (make_id("ann", "0123456789ab"), make_id("ben", "0123456789ab"), make_id("ben", "ba9876543210"));
+        assert!(
+            can_send_to(&ann, &ben)
+                && can_send_to("ann", "ben")
+                && can_send_to("ann", &ben)
+                && can_send_to("demo-ann", "ben")
+        );
+        for target in
+            [&other, "ben", "", "demo-", "____system", "systemcmdonline", "demo-0123456789ab", "x-0123456789ab"]
+        {
             assert!(!can_send_to(&ann, target), "{target}");
         }
         for target in [format!("demo-bob@{ann}"), "demo-bob|x-0123456789ab".to_owned()] {
-            assert!(!can_send_to(&ann, &target), "{target}: an agent channel, and one of customer service, with somebody else");
+            assert!(
+                !can_send_to(&ann, &target),
+                "{target}: an agent channel, and one of customer service, with somebody else"
+            );
         }
         assert!(can_send_to("demo-0b0e8400-e29b-41d4-a716-446655440000", "ben"), "a user of an application");
     }

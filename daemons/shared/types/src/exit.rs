@@ -26,14 +26,15 @@ pub enum Exit {
     RollStopped = 8,
     /// `wkctl`: `--timeout` has passed.
     TimedOut = 9,
-    /// `wkctl`: the request is invalid. Other programs: the command line, environment or inherited descriptors are wrong. The supervisor does not
-    /// restart a daemon after this code.
+    /// `wkctl`: the request is invalid. Other programs: the command line, environment or inherited descriptors are
+    /// wrong. The supervisor does not restart a daemon after this code.
     Usage = 64,
     /// `wkctl`: no supervisor answers.
     Unreachable = 69,
     /// A bug in the program, or a drain that did not end in time.
     Bug = 70,
-    /// Temporary external cause: a port or lock is in use, memory is short, or another supervisor or operation is running.
+    /// Temporary external cause: a port or lock is in use, memory is short, or another supervisor or operation is
+    /// running.
     Temporary = 75,
     /// Not permitted.
     Denied = 77,
@@ -43,7 +44,8 @@ pub enum Exit {
     StartFailed = 100,
     /// A daemon was in a crash loop for longer than its setting `escalateAfter`.
     Escalated = 101,
-    /// Not a fault: the daemon must restart, because another node now serves the clients, or has continued to serve without this node.
+    /// Not a fault: the daemon must restart, because another node now serves the clients, or has continued to serve
+    /// without this node.
     Superseded = 102,
 }
 

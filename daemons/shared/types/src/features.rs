@@ -12,15 +12,17 @@ pub const IMPORT: u32 = 4;
 pub const MULTI_NODE: u32 = 5;
 /// Messages that can be edited.
 pub const EDITS: u32 = 6;
-/// Changes of messages in the journal, the editor of a message, the state of unfinished streams, and read receipts apart from unread counts.
+/// Changes of messages in the journal, the editor of a message, the state of unfinished streams, and read receipts
+/// apart from unread counts.
 pub const CHANGES: u32 = 7;
 /// Newest level that this release knows.
 pub const NEWEST: u32 = CHANGES;
 /// Highest level that a cluster of one node enables automatically.
 pub const SINGLE_NODE_AUTO: u32 = CHANGES;
 
-/// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because replies of the first release
-/// lack the field, so it reads as 0. Only this function and [`from_reply`] use this numbering.
+/// Converts a level to the number that the cluster daemon sends in replies. That number is the level minus 1, because
+/// replies of the first release lack the field, so it reads as 0. Only this function and [`from_reply`] use this
+/// numbering.
 pub const fn to_reply(features: u32) -> u32 {
     features.saturating_sub(INITIAL)
 }

@@ -1,6 +1,8 @@
-//! Hash functions that give the same result in every process and release. Their results are stored in keys on disk, and sent in replies.
+//! Hash functions that give the same result in every process and release. Their results are stored in keys on disk, and
+//! sent in replies.
 
-/// Stable 64-bit hash of a payload, eight bytes at a time. It is part of keys on disk: never change it. Collisions are possible.
+/// Stable 64-bit hash of a payload, eight bytes at a time. It is part of keys on disk: never change it. Collisions are
+/// possible.
 pub fn hash_payload(payload: &[u8]) -> u64 {
     let mut hash = 0x9e37_79b9_7f4a_7c15_u64;
     let mut words = payload.chunks_exact(8);
@@ -24,14 +26,15 @@ pub fn mix(mut hash: u64) -> u64 {
     hash ^ (hash >> 33)
 }
 
-/// 64-bit FNV-1a hash. Used for the ids of temporary command channels, and of entries in lists (`docs/protocol/http.md` §5, §6, §11).
+/// 64-bit FNV-1a hash. Used for the ids of temporary command channels, and of entries in lists
+/// (`docs/protocol/http.md` §5, §6, §11).
 pub fn fnv1a64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, &b| (hash ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3))
 }
 
-/// Returns the sort key of an entry in a list that is sorted by time. The key looks like a time in ns: the milliseconds are `ms`, and the lower
-/// digits are a hash of `id` and `sub_id`, to distinguish entries of the same millisecond. The key is a multiple of 256, so that JavaScript can hold it
-/// exactly as a double.
+/// Returns the sort key of an entry in a list that is sorted by time. The key looks like a time in ns: the milliseconds
+/// are `ms`, and the lower digits are a hash of `id` and `sub_id`, to distinguish entries of the same millisecond. The
+/// key is a multiple of 256, so that JavaScript can hold it exactly as a double.
 pub fn list_sort_key(ms: i64, id: &str, sub_id: u32) -> i64 {
     let tiebreaker = fnv1a64(id.as_bytes()).wrapping_add(u64::from(sub_id) << 8) % 1_000_000;
     ms.saturating_mul(1_000_000).saturating_add(i64::try_from(tiebreaker).unwrap_or(0)) & !255

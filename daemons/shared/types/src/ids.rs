@@ -28,8 +28,9 @@ pub type MessageSeq = u64;
 /// Random id of one run of a process, by which its peers on a link detect a restart. It is never 0.
 pub type Incarnation = u64;
 
-/// Address of a daemon's process, relative to this node. It has the node (10 bits) and the *slot*, the instance number of the daemon (6 bits), like
-/// the upper bits of a connection id. Node 0 means this node, so the address of a local process equals its slot.
+/// Address of a daemon's process, relative to this node. It has the node (10 bits) and the *slot*, the instance number
+/// of the daemon (6 bits), like the upper bits of a connection id. Node 0 means this node, so the address of a local
+/// process equals its slot.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct ProcessAddr(u16);
 
@@ -86,8 +87,8 @@ impl fmt::Display for ProcessAddr {
     }
 }
 
-/// Id of a client connection. From the highest bit down: node (10 bits), gateway slot (6 bits), counter (48 bits) (`docs/links-and-moves.md` §1). 0
-/// means no connection, as for a message from the HTTP API.
+/// Id of a client connection. From the highest bit down: node (10 bits), gateway slot (6 bits), counter (48 bits)
+/// (`docs/links-and-moves.md` §1). 0 means no connection, as for a message from the HTTP API.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct ConnId(pub u64);
 
@@ -112,7 +113,8 @@ impl ConnId {
         u16::try_from(self.0 >> 48 & 0x3f).unwrap_or(0)
     }
 
-    /// Address of the gateway that holds the socket, seen from node `local_node`. With `local_node` = 0 (a single node), all connections are local.
+    /// Address of the gateway that holds the socket, seen from node `local_node`. With `local_node` = 0 (a single
+    /// node), all connections are local.
     pub fn gateway_addr(self, local_node: NodeId) -> ProcessAddr {
         if local_node.0 == 0 || self.node() == local_node {
             ProcessAddr::local(self.gateway_slot())
@@ -126,13 +128,14 @@ impl ConnId {
         self.0 & Self::COUNTER_MAX
     }
 
-    /// Number of the connection on its node, as backends see it. For the first 32 gateways of a node it is below 2^53, so it is exact in JavaScript.
+    /// Number of the connection on its node, as backends see it. For the first 32 gateways of a node it is below 2^53,
+    /// so it is exact in JavaScript.
     pub fn node_local_id(self) -> u64 {
         self.0 & ((1 << 54) - 1)
     }
 
-    /// Converts a connection number from a backend to a connection id. The number is either a whole id, or a result of [`ConnId::node_local_id`]. In the
-    /// second case `node` is added.
+    /// Converts a connection number from a backend to a connection id. The number is either a whole id, or a result of
+    /// [`ConnId::node_local_id`]. In the second case `node` is added.
     pub fn from_backend_id(node: NodeId, backend_id: u64) -> Self {
         let id = Self(backend_id);
         Self::new(if id.node().0 == 0 { node } else { id.node() }, id.gateway_slot(), id.counter())
@@ -165,14 +168,20 @@ mod tests {
         let id = ConnId::new(NodeId(1001), 63, ConnId::COUNTER_MAX);
         assert_eq!((id.node(), id.gateway_slot(), id.counter()), (NodeId(1001), 63, ConnId::COUNTER_MAX));
         assert_eq!(id.to_string(), "1001.63.281474976710655");
-        assert_eq!((ConnId::from_backend_id(NodeId(1001), id.node_local_id()), ConnId::from_backend_id(NodeId(7), id.0)), (id, id));
+        assert_eq!(
+            (ConnId::from_backend_id(NodeId(1001), id.node_local_id()), ConnId::from_backend_id(NodeId(7), id.0)),
+            (id, id)
+        );
         assert!(ConnId::new(NodeId(1001), 31, ConnId::COUNTER_MAX).node_local_id() < 1 << 53);
     }
 
     #[test]
     fn local_process_addr_equals_its_slot() {
         let id = ConnId::new(NodeId(1001), 5, 9);
-        assert_eq!((id.gateway_addr(NodeId(1001)), id.gateway_addr(NodeId(0))), (ProcessAddr::local(5), ProcessAddr::local(5)));
+        assert_eq!(
+            (id.gateway_addr(NodeId(1001)), id.gateway_addr(NodeId(0))),
+            (ProcessAddr::local(5), ProcessAddr::local(5))
+        );
         assert_eq!((ProcessAddr::local(5).to_raw(), ProcessAddr::local(5).to_string()), (5, "5".to_owned()));
         let remote = id.gateway_addr(NodeId(7));
         assert_eq!((remote.node(), remote.slot(), remote.is_local()), (NodeId(1001), 5, false));

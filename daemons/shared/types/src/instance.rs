@@ -38,7 +38,8 @@ impl FromStr for Pool {
     }
 }
 
-/// A kind of daemon, as the operator names it: `cluster`, `gateway`, `api`, `worker.user`, `worker.channel`, `worker.push`, `plugin-host`.
+/// A kind of daemon, as the operator names it: `cluster`, `gateway`, `api`, `worker.user`, `worker.channel`,
+/// `worker.push`, `plugin-host`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Daemon {
     /// Consensus and storage.

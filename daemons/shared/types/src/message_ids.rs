@@ -4,12 +4,14 @@
 //! |---|---|---|---|---|---|---|
 //! | | ms since [`EPOCH_MS`] | node | major | 0 | lane | minor |
 //!
-//! The cluster daemon leases a different *lane* to each process that creates ids. *Major* and *minor* are two counters for the ids of one millisecond.
+//! The cluster daemon leases a different *lane* to each process that creates ids. *Major* and *minor* are two counters
+//! for the ids of one millisecond.
 //!
 //! COMPAT: the bit after the major counter is 1 in ids that earlier releases created in advance.
 //!
-//! JavaScript, and other software that reads numbers as doubles, cannot see the lane and the minor counter. A double of this size loses the lowest 8 bits, and from
-//! 2028 on the lowest 9 bits. So each id gets a new major value as long as one is left. The minor counter is increased only at very high message rates.
+//! JavaScript, and other software that reads numbers as doubles, cannot see the lane and the minor counter. A double of
+//! this size loses the lowest 8 bits, and from 2028 on the lowest 9 bits. So each id gets a new major value as long as
+//! one is left. The minor counter is increased only at very high message rates.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
@@ -17,15 +19,16 @@ use crate::{MessageId, NodeId};
 
 /// 2010-11-04 01:42:54.657 UTC. Unit: ms since 1970. Source: bwmarrin/snowflake 0.3.0, which the original uses.
 pub const EPOCH_MS: u64 = 1_288_834_974_657;
-/// Length of the time range that ids can represent, starting at [`EPOCH_MS`]. A clock outside this range is ignored. Unit: ms.
+/// Length of the time range that ids can represent, starting at [`EPOCH_MS`]. A clock outside this range is ignored.
+/// Unit: ms.
 pub const SPAN_MS: u64 = 1 << 41;
-/// Number of lanes, and so the number of processes per node that can create ids at the same time. Even lanes normally use the major values 0 to 3, and odd lanes
-/// 4 to 7.
+/// Number of lanes, and so the number of processes per node that can create ids at the same time. Even lanes normally
+/// use the major values 0 to 3, and odd lanes 4 to 7.
 pub const LANES: usize = 8;
 /// Number of ids that a lane has for each millisecond.
 const IDS_PER_MS: i64 = MAJOR_COUNT * MINOR_COUNT;
-/// When the major values of a millisecond are used up, the time in ids may run this far ahead of the clock. That keeps the ids different as doubles.
-/// Unit: ms.
+/// When the major values of a millisecond are used up, the time in ids may run this far ahead of the clock. That keeps
+/// the ids different as doubles. Unit: ms.
 const AHEAD_MS_MAX: i64 = 16;
 
 const TIME_SHIFT: u32 = 22;
@@ -45,7 +48,8 @@ pub fn node_of(id: MessageId) -> NodeId {
     NodeId(u16::try_from(id >> NODE_SHIFT & 0x3ff).unwrap_or(0))
 }
 
-/// Returns the first id that a lane of a node has for the time `time_ms`, in ms since 1970. The time is clamped to the range that ids can represent.
+/// Returns the first id that a lane of a node has for the time `time_ms`, in ms since 1970. The time is clamped to the
+/// range that ids can represent.
 pub fn first_id(time_ms: i64, node: NodeId, lane: usize) -> MessageId {
     let ms = time_ms.saturating_sub_unsigned(EPOCH_MS).clamp(0, SPAN_MS.cast_signed() - 1);
     ms << TIME_SHIFT | i64::from(node.0 & 0x3ff) << NODE_SHIFT | lane_bits(lane)
@@ -74,7 +78,8 @@ pub struct IdGenerator {
 }
 
 impl IdGenerator {
-    /// Creates a generator that continues after the id `last`. It creates no ids until [`IdGenerator::renew`] is called.
+    /// Creates a generator that continues after the id `last`. It creates no ids until [`IdGenerator::renew`] is
+    /// called.
     pub fn starting_after(last: MessageId) -> Self {
         Self { last: AtomicI64::new(last), ..Self::default() }
     }
@@ -83,8 +88,8 @@ impl IdGenerator {
     pub fn renew(&self, lease: IdLease) {
         let last = self.last.load(Ordering::Acquire);
         if lane_of(last) != lane_of(lease.first) {
-            // Clear `end` first. A thread that has already read the old `last` then either sees that the lease has ended, or fails its
-            // compare-and-swap.
+            // Clear `end` first. A thread that has already read the old `last` then either sees that the lease has
+            // ended, or fails its compare-and-swap.
             self.end.store(0, Ordering::Release);
             self.last.store(lease.first, Ordering::Release);
         } else {
@@ -144,11 +149,11 @@ const fn lane_of(id: MessageId) -> i64 {
     id & (0x3ff << NODE_SHIFT | 0xf << LANE_SHIFT)
 }
 
-/// Returns the time to use for the next id. `last` is the time in the last id, and `wall_ms` is the system clock, both in ms since [`EPOCH_MS`]. `lead_ms`
-/// is how many ms the ids are ahead of the system clock.
+/// Returns the time to use for the next id. `last` is the time in the last id, and `wall_ms` is the system clock, both
+/// in ms since [`EPOCH_MS`]. `lead_ms` is how many ms the ids are ahead of the system clock.
 ///
-/// If the system clock was set back, new ids must stay above the old ones. The time in ids then advances only in milliseconds in which a message
-/// arrives, so the system clock eventually catches up.
+/// If the system clock was set back, new ids must stay above the old ones. The time in ids then advances only in
+/// milliseconds in which a message arrives, so the system clock eventually catches up.
 fn next_id_time(last: i64, wall_ms: i64, lead_ms: i64) -> i64 {
     let adjusted = wall_ms + lead_ms;
     if lead_ms > 0 && adjusted > last {
@@ -166,7 +171,8 @@ fn next_id(last: MessageId, id_time: i64) -> MessageId {
     let major = last >> MAJOR_SHIFT & (MAJOR_COUNT - 1);
     let lane = lane_of(last);
     let compose = |ms: i64, major: i64| ms << TIME_SHIFT | major << MAJOR_SHIFT | lane;
-    // First of the four major values that this lane normally uses. Even and odd lanes use each other's major values only at very high rates.
+    // First of the four major values that this lane normally uses. Even and odd lanes use each other's major values
+    // only at very high rates.
     let first_major = (lane >> LANE_SHIFT & 1) * (MAJOR_COUNT / 2);
     if id_time > ms {
         compose(id_time, first_major)

@@ -1,5 +1,5 @@
-//! Checks whether a sender may write to a channel (`docs/protocol/semantics.md` §4). The order of the rules must not change, because it decides which
-//! reason code a client gets.
+//! Checks whether a sender may write to a channel (`docs/protocol/semantics.md` §4). The order of the rules must not
+//! change, because it decides which reason code a client gets.
 
 use crate::channel::{addressee, base_id, person_parts, person_peer};
 use crate::{ChannelType, Reason};
@@ -100,7 +100,8 @@ struct Evaluation {
 }
 
 impl Evaluation {
-    /// Returns the value of a field. An unknown field is added to `missing` and treated as false, so that the check can continue.
+    /// Returns the value of a field. An unknown field is added to `missing` and treated as false, so that the check can
+    /// continue.
     fn require(&mut self, value: Option<bool>, field: MissingData) -> bool {
         if value.is_none() {
             self.missing = self.missing.with(field);
@@ -117,11 +118,15 @@ impl Evaluation {
 /// Returns [`Reason::SUCCESS`], or the reason of a refusal.
 ///
 /// # Errors
-/// Some fields are unknown. The error lists all fields that the check may need, so that the caller can look them up at once and call again.
+/// Some fields are unknown. The error lists all fields that the check may need, so that the caller can look them up at
+/// once and call again.
 pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reason, MissingData> {
     let mut eval = Evaluation { missing: MissingData::NONE };
     // State of the channel (`docs/protocol/semantics.md` §4.1).
-    if !matches!(query.kind, ChannelType::INFO | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS | ChannelType::AGENT) {
+    if !matches!(
+        query.kind,
+        ChannelType::INFO | ChannelType::CUSTOMER_SERVICE | ChannelType::VISITORS | ChannelType::AGENT
+    ) {
         match data.info {
             Some(info) if info.ban => return eval.finish(Reason::BAN),
             Some(info) if info.disband => return eval.finish(Reason::DISBAND),
@@ -149,11 +154,19 @@ pub fn check(query: &PermissionQuery<'_>, data: &PermissionData) -> Result<Reaso
     {
         return eval.finish(Reason::SUCCESS);
     }
-    if query.kind == ChannelType::PERSON { check_person(query, data, eval) } else { check_member(query.kind, data, eval) }
+    if query.kind == ChannelType::PERSON {
+        check_person(query, data, eval)
+    } else {
+        check_member(query.kind, data, eval)
+    }
 }
 
 /// Person channels (`docs/protocol/semantics.md` §4.2, rows 6 to 9).
-fn check_person(query: &PermissionQuery<'_>, data: &PermissionData, mut eval: Evaluation) -> Result<Reason, MissingData> {
+fn check_person(
+    query: &PermissionQuery<'_>,
+    data: &PermissionData,
+    mut eval: Evaluation,
+) -> Result<Reason, MissingData> {
     if person_peer(query.channel_id, query.from_uid).is_none() {
         // The id is not a pair that contains the sender, so there is no receiver.
         return eval.finish(Reason::CHANNEL_ID_ERROR);
@@ -241,7 +254,10 @@ mod tests {
         let denied = PermissionData { denied: Some(true), ..permissive() };
         assert_eq!(verdict(1, "u2@u1", "u1", permissive()), Reason::SUCCESS);
         assert_eq!(verdict(1, "u2@u1", "u1", denied), Reason::IN_BLACKLIST);
-        assert_eq!(verdict(1, "u2@u1", "u1", PermissionData { system_receiver: Some(true), ..denied }), Reason::SUCCESS);
+        assert_eq!(
+            verdict(1, "u2@u1", "u1", PermissionData { system_receiver: Some(true), ..denied }),
+            Reason::SUCCESS
+        );
         assert_eq!(verdict(1, "u2@u1", "u1", PermissionData { system_sender: Some(true), ..denied }), Reason::SUCCESS);
         assert_eq!(verdict(1, "u2@u1____cmd", "u1", denied), Reason::IN_BLACKLIST);
         let strict = PermissionData { person_allow_list_off: false, ..permissive() };
@@ -250,7 +266,8 @@ mod tests {
         assert_eq!(verdict(1, "u2@u1", "u1", PermissionData { denied: Some(true), ..strict }), Reason::IN_BLACKLIST);
         assert_eq!(verdict(1, "u2@u1", "eve", permissive()), Reason::CHANNEL_ID_ERROR);
         // The deny list does not apply to the API.
-        let api = PermissionQuery { kind: ChannelType::PERSON, channel_id: "u2@u1", from_uid: "u1", system_device: true };
+        let api =
+            PermissionQuery { kind: ChannelType::PERSON, channel_id: "u2@u1", from_uid: "u1", system_device: true };
         assert_eq!(check(&api, &denied), Ok(Reason::SUCCESS));
     }
 
@@ -283,13 +300,21 @@ mod tests {
             .with(MissingData::HAS_ALLOW_LIST)
             .with(MissingData::ALLOWED);
         assert_eq!(check(&query, &PermissionData::default()), Err(all));
-        let known = PermissionData { info: Some(ChannelFlags::default()), system_sender: Some(false), ..PermissionData::default() };
+        let known = PermissionData {
+            info: Some(ChannelFlags::default()),
+            system_sender: Some(false),
+            ..PermissionData::default()
+        };
         assert_eq!(check(&query, &PermissionData { denied: Some(true), ..known }), Ok(Reason::IN_BLACKLIST));
         let api = PermissionQuery { system_device: true, ..query };
         assert_eq!(check(&api, &PermissionData::default()), Err(MissingData::INFO));
-        let person = PermissionQuery { kind: ChannelType::PERSON, channel_id: "b@a", from_uid: "a", system_device: false };
+        let person =
+            PermissionQuery { kind: ChannelType::PERSON, channel_id: "b@a", from_uid: "a", system_device: false };
         let allow_list_off = PermissionData { person_allow_list_off: true, ..PermissionData::default() };
-        assert_eq!(check(&person, &allow_list_off), Err(MissingData::INFO.with(MissingData::SYSTEM).with(MissingData::DENIED)));
+        assert_eq!(
+            check(&person, &allow_list_off),
+            Err(MissingData::INFO.with(MissingData::SYSTEM).with(MissingData::DENIED))
+        );
     }
 
     fn any_flag() -> impl Strategy<Value = Option<bool>> {
@@ -297,17 +322,21 @@ mod tests {
     }
 
     proptest! {
-        /// With all fields the check always returns a result. If it returns a result with only some of the fields, the result is the same.
+        /// With all fields the check always returns a result. If it returns a result with only some of the fields, the
+        /// result is the same.
         #[test]
         fn missing_data_never_changes_a_verdict(
             kind in 0_u8..14,
             info in proptest::option::of((any::<bool>(), any::<bool>())),
-            flags in (any_flag(), any_flag(), any_flag(), any_flag(), any_flag(), any_flag(), any::<bool>(), any::<bool>()),
+            flags in (any_flag(), any_flag(), any_flag(), any_flag(), any_flag(), any_flag(), any::<bool>(),
+                any::<bool>()),
             fill in any::<[bool; 8]>(),
         ) {
-            let (system_sender, system_receiver, denied, member, has_allow_list, allowed, person_allow_list_off, system_device) = flags;
+            let (system_sender, system_receiver, denied, member, has_allow_list, allowed, person_allow_list_off,
+                system_device) = flags;
             let info = info.map(|(ban, disband)| ChannelFlags { ban, disband });
-            let partial = PermissionData { info, system_sender, system_receiver, denied, member, has_allow_list, allowed, person_allow_list_off, blocked_by_addressee: Some(false) };
+            let partial = PermissionData { info, system_sender, system_receiver, denied, member, has_allow_list,
+                allowed, person_allow_list_off, blocked_by_addressee: Some(false) };
             let full = PermissionData {
                 info: info.or(Some(ChannelFlags { ban: fill[0], disband: fill[1] })),
                 system_sender: system_sender.or(Some(fill[2])),

@@ -1,5 +1,5 @@
-//! Filters of a request that syncs a user's conversations (`docs/protocol/semantics.md` §7.2). Usually the cluster daemon applies them, and for some
-//! requests the api daemon does.
+//! Filters of a request that syncs a user's conversations (`docs/protocol/semantics.md` §7.2). Usually the cluster
+//! daemon applies them, and for some requests the api daemon does.
 
 use std::collections::HashMap;
 
@@ -20,7 +20,8 @@ pub struct SyncFilter<'a> {
 }
 
 impl<'a> SyncFilter<'a> {
-    /// Parses the filters. `known_seqs` is a list of `channel:type:sequence` entries, separated by `|`. `excluded_types` lists the channel types to skip.
+    /// Parses the filters. `known_seqs` is a list of `channel:type:sequence` entries, separated by `|`.
+    /// `excluded_types` lists the channel types to skip.
     pub fn new(known_seqs: &'a str, only_unread: bool, excluded_types: &'a [u8]) -> Self {
         // Reserve the capacity first. Growing the map would take as long as filling it.
         let mut seqs = HashMap::with_capacity(known_seqs.len() / ENTRY_BYTES);
@@ -28,8 +29,9 @@ impl<'a> SyncFilter<'a> {
         Self { known_seqs: seqs, only_unread, excluded_types }
     }
 
-    /// Returns the sequence number above which the client wants messages, or `None` if the conversation is excluded. `channel_id` is the channel id from
-    /// [`user_facing_id`]. `read_seq` is the highest sequence number that the user has read.
+    /// Returns the sequence number above which the client wants messages, or `None` if the conversation is excluded.
+    /// `channel_id` is the channel id from [`user_facing_id`]. `read_seq` is the highest sequence number that the user
+    /// has read.
     pub fn lower_bound(&self, channel_id: &str, kind: ChannelType, read_seq: u32) -> Option<u32> {
         let known_seq = self.known_seqs.get(&(channel_id, kind.0)).copied();
         if known_seq.is_none() && self.excluded_types.contains(&kind.0) {

@@ -18,8 +18,8 @@ impl Visitors {
     }
 }
 
-/// True if a visitor without a token may write to this channel. The visitor's own customer service channel is allowed. So are channels with a member
-/// list, because only backends can add members, and membership is checked later.
+/// True if a visitor without a token may write to this channel. The visitor's own customer service channel is allowed.
+/// So are channels with a member list, because only backends can add members, and membership is checked later.
 pub fn can_write(visitor: &str, kind: ChannelType, channel_id: &str) -> bool {
     match kind {
         ChannelType::CUSTOMER_SERVICE => channel_id.split_once('|').is_some_and(|(owner, _)| owner == visitor),
@@ -49,6 +49,8 @@ mod tests {
             assert_eq!(can_write(visitor, kind, id), expected, "{kind:?} {id}");
         }
         let visitors = Visitors::with_suffix("___vstr");
-        assert!(visitors.is_visitor(visitor) && !visitors.is_visitor("ann") && !Visitors::default().is_visitor(visitor));
+        assert!(
+            visitors.is_visitor(visitor) && !visitors.is_visitor("ann") && !Visitors::default().is_visitor(visitor)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Properties that must hold for any input, one function for each parser. Used by the fuzz targets and, on stable Rust, by `tests/it/corpus.rs`.
+//! Properties that must hold for any input, one function for each parser. Used by the fuzz targets and, on stable Rust,
+//! by `tests/it/corpus.rs`.
 
 use wk_wire::detect::{Detect, Options, ProxyMode};
 use wk_wire::jsonrpc::{Method, Splitter, results};
@@ -49,7 +50,8 @@ fn client_again(found: &ClientFrame<'_>, version: Version) {
 
 fn server_again(found: &ServerFrame<'_>, version: Version) {
     let mut out = Vec::new();
-    // A CONNACK has a flag for the fields that version 4 added, so its layout does not depend on `version`. Choose the layout by its content.
+    // A CONNACK has a flag for the fields that version 4 added, so its layout does not depend on `version`. Choose the
+    // layout by its content.
     let encoded = match found {
         ServerFrame::Connack(x) if x.server_version == 0 && x.node_id == 0 => encode::connack(&mut out, x, Version::V1),
         ServerFrame::Connack(x) => encode::connack(&mut out, x, Version::V5),
@@ -69,8 +71,8 @@ fn server_again(found: &ServerFrame<'_>, version: Version) {
     assert_eq!(&decode_server(&again.head, again.body, version).expect("our own body"), found);
 }
 
-/// Checks every JSON text in the stream. The splitter must find the same text when the input arrives in two pieces. The text is then parsed, and the
-/// answer to it must be exactly one complete JSON text.
+/// Checks every JSON text in the stream. The splitter must find the same text when the input arrives in two pieces. The
+/// text is then parsed, and the answer to it must be exactly one complete JSON text.
 pub(crate) fn jsonrpc(bytes: &[u8]) {
     let mut rest = bytes;
     while let Ok(Some(text)) = wk_wire::jsonrpc::split(rest, JSON_BYTES_MAX) {

@@ -1,7 +1,7 @@
 //! Key agreement, payload encryption and message keys of binary connections (client.md §10).
 //!
-//! AES-128-CBC with one IV for the whole connection, and MD5 as a keyed check. This is weak by today's standards, but all published SDKs use it. TLS
-//! provides the transport security.
+//! AES-128-CBC with one IV for the whole connection, and MD5 as a keyed check. This is weak by today's standards, but
+//! all published SDKs use it. TLS provides the transport security.
 
 use std::fmt;
 
@@ -21,8 +21,8 @@ pub(crate) const B64: GeneralPurpose =
     GeneralPurpose::new(&alphabet::STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
 const BLOCK: usize = 16;
-/// Data is encrypted and base64-encoded in chunks of this size. It is a multiple of 3 AES blocks, so a chunk splits neither a block nor a base64
-/// group. Unit: bytes.
+/// Data is encrypted and base64-encoded in chunks of this size. It is a multiple of 3 AES blocks, so a chunk splits
+/// neither a block nor a base64 group. Unit: bytes.
 const CHUNK: usize = 384;
 const CHUNK_TEXT: usize = CHUNK / 3 * 4;
 const _: () = assert!(CHUNK.is_multiple_of(3 * BLOCK), "a chunk must be whole blocks and whole base64 groups");
@@ -53,8 +53,8 @@ impl KeyError {
     }
 }
 
-/// A payload cannot be decrypted: wrong message key, not base64, not whole blocks, empty, or bad padding. The reason is always
-/// [`Reason::PAYLOAD_DECODE_ERROR`], so that the peer does not learn which check failed.
+/// A payload cannot be decrypted: wrong message key, not base64, not whole blocks, empty, or bad padding. The reason is
+/// always [`Reason::PAYLOAD_DECODE_ERROR`], so that the peer does not learn which check failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("payload cannot be decrypted with the session keys")]
 pub struct PayloadError;
@@ -106,7 +106,8 @@ impl fmt::Debug for KeyPair {
     }
 }
 
-/// The IV of a connection, which the protocol calls salt: 16 ASCII characters. This server generates only `0-9a-zA-Z`, but parsing accepts any ASCII.
+/// The IV of a connection, which the protocol calls salt: 16 ASCII characters. This server generates only `0-9a-zA-Z`,
+/// but parsing accepts any ASCII.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Salt([u8; BLOCK]);
 
@@ -148,12 +149,13 @@ impl fmt::Debug for Salt {
     }
 }
 
-/// Computes the keys of a connection from the `own` pair, the peer's public key in base64, and the server's salt (client.md §10.1).
+/// Computes the keys of a connection from the `own` pair, the peer's public key in base64, and the server's salt
+/// (client.md §10.1).
 ///
 /// # Errors
 ///
-/// [`KeyError::Empty`] for an empty key; [`KeyError::Bad`] when it is not base64, has fewer than 32 bytes, or gives an all-zero secret.
-/// Bytes after the 32nd are ignored.
+/// [`KeyError::Empty`] for an empty key; [`KeyError::Bad`] when it is not base64, has fewer than 32 bytes, or gives an
+/// all-zero secret. Bytes after the 32nd are ignored.
 pub fn agree(own: &KeyPair, peer_b64: &str, salt: Salt) -> Result<SessionKeys, KeyError> {
     if peer_b64.is_empty() {
         return Err(KeyError::Empty);
@@ -211,8 +213,9 @@ pub fn random_msg_no() -> Result<String, KeyError> {
     Ok(String::from_utf8_lossy(&hex(&bytes)).into_owned())
 }
 
-/// AES key and IV of one connection, 32 bytes in total. The expanded AES key is not stored, but computed for each use. Storing it would take 176
-/// bytes per session with AES hardware, and 704 bytes without, which is too much for a million sessions.
+/// AES key and IV of one connection, 32 bytes in total. The expanded AES key is not stored, but computed for each use.
+/// Storing it would take 176 bytes per session with AES hardware, and 704 bytes without, which is too much for a
+/// million sessions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct SessionKeys {
     key: [u8; BLOCK],
@@ -295,7 +298,8 @@ impl SessionKeys {
         Cipher { key: Aes128Enc::new(&Array(self.key)), iv: self.iv }
     }
 
-    /// Decodes `wire` from base64, appends it to `out` at offset `start`, and decrypts it in place. Returns the offset at which the plaintext ends.
+    /// Decodes `wire` from base64, appends it to `out` at offset `start`, and decrypts it in place. Returns the offset
+    /// at which the plaintext ends.
     fn open(&self, wire: &[u8], out: &mut Vec<u8>, start: usize) -> Result<usize, PayloadError> {
         decode_b64(wire, out)?;
         let cipher_text = out.get_mut(start..).ok_or(PayloadError)?;
@@ -342,7 +346,8 @@ impl MsgKey {
     #[must_use]
     pub fn matches(&self, claimed: &str) -> bool {
         let claimed = claimed.as_bytes();
-        claimed.len() == self.0.len() && std::hint::black_box(self.0.iter().zip(claimed).fold(0, |diff, (a, b)| diff | (a ^ b))) == 0
+        claimed.len() == self.0.len()
+            && std::hint::black_box(self.0.iter().zip(claimed).fold(0, |diff, (a, b)| diff | (a ^ b))) == 0
     }
 }
 
@@ -394,8 +399,8 @@ impl Cipher {
         })
     }
 
-    /// Computes a message key: encrypts the text to sign, encodes the result in base64, and returns the MD5 of that in hex. `parts` supplies the text
-    /// in pieces.
+    /// Computes a message key: encrypts the text to sign, encodes the result in base64, and returns the MD5 of that in
+    /// hex. `parts` supplies the text in pieces.
     fn sign(&self, parts: impl FnOnce(&mut dyn FnMut(&[u8]))) -> MsgKey {
         let mut md5 = Md5::new();
         let mut stream = Stream::new(self);
@@ -437,7 +442,8 @@ impl<'k> Stream<'k> {
     fn finish(mut self, take: &mut impl FnMut(&[u8])) {
         let pad_len = BLOCK - self.fill % BLOCK;
         let pad = u8::try_from(pad_len).unwrap_or(0);
-        // INVARIANT: the size of the chunk is a multiple of the block size, and the chunk is never full here, so the padding fits.
+        // INVARIANT: the size of the chunk is a multiple of the block size, and the chunk is never full here, so the
+        // padding fits.
         for place in self.chunk.iter_mut().skip(self.fill).take(pad_len) {
             *place = pad;
         }

@@ -5,8 +5,8 @@ use wk_types::{ChannelType, DeviceFlag, Reason};
 use crate::limits::LENGTH_MAX;
 use crate::reader::Reader;
 use crate::{
-    Connack, Connect, Disconnect, Event, Flags, Frame, FrameError, FrameHead, FrameType, RecvRef, Recvack, SendRef, Sendack, Setting,
-    StreamRef, Sub, SubAction, Suback, Version,
+    Connack, Connect, Disconnect, Event, Flags, Frame, FrameError, FrameHead, FrameType, RecvRef, Recvack, SendRef,
+    Sendack, Setting, StreamRef, Sub, SubAction, Suback, Version,
 };
 
 /// A frame from a client.
@@ -72,7 +72,8 @@ pub fn decode_client<'a>(head: &FrameHead, body: &'a [u8], version: Version) -> 
     })
 }
 
-/// Decodes the body of a frame from a server. Used by clients. `version` is the lower of the client's and the server's version.
+/// Decodes the body of a frame from a server. Used by clients. `version` is the lower of the client's and the server's
+/// version.
 ///
 /// # Errors
 ///
@@ -93,7 +94,8 @@ pub fn decode_server<'a>(head: &FrameHead, body: &'a [u8], version: Version) -> 
     })
 }
 
-/// Decodes a whole frame, including its header, as a RECV. `None`: it is another type or invalid. `version` is the one with which it was encoded.
+/// Decodes a whole frame, including its header, as a RECV. `None`: it is another type or invalid. `version` is the one
+/// with which it was encoded.
 #[must_use]
 pub fn decode_recv(frame: &[u8], version: Version) -> Option<RecvRef<'_>> {
     let frame = Frame::next(frame, LENGTH_MAX).ok()??;
@@ -115,7 +117,8 @@ fn connect(mut r: Reader<'_>) -> Result<Connect, FrameError> {
     })
 }
 
-/// Decodes a CONNACK. One flag bit tells whether it has both the server version and the node id, or neither (client.md §6.2).
+/// Decodes a CONNACK. One flag bit tells whether it has both the server version and the node id, or neither
+/// (client.md §6.2).
 fn connack(mut r: Reader<'_>, flags: Flags) -> Result<Connack, FrameError> {
     let full = flags.has_server_version();
     Ok(Connack {

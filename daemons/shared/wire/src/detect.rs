@@ -11,8 +11,8 @@ pub enum ProxyMode {
     /// Read a header if there is one.
     #[default]
     Auto,
-    /// Do not accept a PROXY header: a connection that starts with one is closed. This mode is also used for untrusted peers, and after a header was
-    /// read.
+    /// Do not accept a PROXY header: a connection that starts with one is closed. This mode is also used for untrusted
+    /// peers, and after a header was read.
     Off,
     /// Close connections without a header.
     Required,
@@ -59,7 +59,8 @@ pub enum Detect {
 
 /// Detects the protocol from all bytes that a connection has sent so far.
 ///
-/// For WebSocket listeners, call [`proxy::parse`] before the upgrade, then this function with [`ProxyMode::Off`] on the payload.
+/// For WebSocket listeners, call [`proxy::parse`] before the upgrade, then this function with [`ProxyMode::Off`] on the
+/// payload.
 #[must_use]
 pub fn detect(bytes: &[u8], options: Options) -> Detect {
     if options.proxy != ProxyMode::Off {

@@ -1,12 +1,15 @@
 //! Encoders of all frames: each appends one whole frame to a buffer (client.md §3, §6).
 //!
-//! Each body layout is defined once, as code that writes to a `Sink`, and this code runs twice. The first pass only counts the bytes, to get the body
-//! length and to find strings that are too long. The second pass writes the bytes. So if an encoder fails, the buffer is unchanged.
+//! Each body layout is defined once, as code that writes to a `Sink`, and this code runs twice. The first pass only
+//! counts the bytes, to get the body length and to find strings that are too long. The second pass writes the bytes. So
+//! if an encoder fails, the buffer is unchanged.
 
 use crate::crypto::{MsgKey, SessionKeys, sealed_len};
 use crate::frame::put_varint;
 use crate::limits::{LENGTH_MAX, STRING_BYTES_MAX};
-use crate::{Connack, Connect, Disconnect, Event, Flags, FrameType, RecvRef, Recvack, SendRef, Sendack, Sub, Suback, Version};
+use crate::{
+    Connack, Connect, Disconnect, Event, Flags, FrameType, RecvRef, Recvack, SendRef, Sendack, Sub, Suback, Version,
+};
 
 /// The frame cannot be encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -79,7 +82,12 @@ pub fn send(out: &mut Vec<u8>, x: &SendRef<'_>, version: Version) -> Result<(), 
 /// # Errors
 ///
 /// A string or a payload that is too long.
-pub fn send_sealed(out: &mut Vec<u8>, x: &SendRef<'_>, version: Version, keys: &SessionKeys) -> Result<(), EncodeError> {
+pub fn send_sealed(
+    out: &mut Vec<u8>,
+    x: &SendRef<'_>,
+    version: Version,
+    keys: &SessionKeys,
+) -> Result<(), EncodeError> {
     let mut before = Count::default();
     send_before_key(&mut before, x, version);
     let payload_len = sealed_len(x.payload.len());
@@ -114,7 +122,8 @@ pub fn sendack(out: &mut Vec<u8>, x: &Sendack<'_>, version: Version) -> Result<(
     .map(drop)
 }
 
-/// Appends a RECV. Key and payload are written as they are. For connections without encryption, see [`crate::Setting::for_recv`].
+/// Appends a RECV. Key and payload are written as they are. For connections without encryption, see
+/// [`crate::Setting::for_recv`].
 ///
 /// # Errors
 ///
@@ -125,13 +134,18 @@ pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, version: Version) -> Result<(), 
     Ok(())
 }
 
-/// Appends a RECV. The plain payload is encrypted and signed with `keys`; `x.msg_key` is not used. The AES key is expanded only once, and no memory
-/// is allocated except in `out`.
+/// Appends a RECV. The plain payload is encrypted and signed with `keys`; `x.msg_key` is not used. The AES key is
+/// expanded only once, and no memory is allocated except in `out`.
 ///
 /// # Errors
 ///
 /// A string or a payload that is too long.
-pub fn recv_sealed(out: &mut Vec<u8>, x: &RecvRef<'_>, version: Version, keys: &SessionKeys) -> Result<(), EncodeError> {
+pub fn recv_sealed(
+    out: &mut Vec<u8>,
+    x: &RecvRef<'_>,
+    version: Version,
+    keys: &SessionKeys,
+) -> Result<(), EncodeError> {
     let payload_len = sealed_len(x.payload.len());
     let body_at = frame(out, FrameType::Recv, x.flags, payload_len, |s| recv_fields(s, x, KEY_PLACE, version))?;
     let cipher = keys.cipher();
@@ -268,8 +282,15 @@ fn recv_fields(s: &mut dyn Sink, x: &RecvRef<'_>, msg_key: &str, version: Versio
     }
 }
 
-/// Writes the header and fields of a frame. The caller appends the last `rest_len` bytes. Returns the start of the body in `out`.
-fn frame(out: &mut Vec<u8>, kind: FrameType, flags: Flags, rest_len: usize, body: impl Fn(&mut dyn Sink)) -> Result<usize, EncodeError> {
+/// Writes the header and fields of a frame. The caller appends the last `rest_len` bytes. Returns the start of the body
+/// in `out`.
+fn frame(
+    out: &mut Vec<u8>,
+    kind: FrameType,
+    flags: Flags,
+    rest_len: usize,
+    body: impl Fn(&mut dyn Sink),
+) -> Result<usize, EncodeError> {
     let mut count = Count::default();
     body(&mut count);
     if let Some(field) = count.too_long {

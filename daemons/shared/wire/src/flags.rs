@@ -78,8 +78,8 @@ impl Flags {
         self.0
     }
 
-    /// Converts the flags of a SEND to those of its RECV. `dup` is cleared. `redDot` is cleared if the RECV goes to the sender
-    /// (client.md §3.2, §11.4).
+    /// Converts the flags of a SEND to those of its RECV. `dup` is cleared. `redDot` is cleared if the RECV goes to the
+    /// sender (client.md §3.2, §11.4).
     #[must_use]
     pub const fn for_recv(self, to_sender: bool) -> Self {
         let flags = self.without(Self::DUP);
@@ -118,9 +118,9 @@ impl Setting {
         self.0
     }
 
-    /// Converts the stored setting of a message to the setting of a RECV (client.md §4, §10.5). Only the bits `RECEIPT`, `SIGNAL`, `TOPIC` and
-    /// `STREAM` are kept. `STREAM` is cleared before version 5, because old SDKs would then expect stream fields (client.md §6.4). `NO_ENCRYPT` is
-    /// set if this RECV has a plain payload.
+    /// Converts the stored setting of a message to the setting of a RECV (client.md §4, §10.5). Only the bits
+    /// `RECEIPT`, `SIGNAL`, `TOPIC` and `STREAM` are kept. `STREAM` is cleared before version 5, because old SDKs would
+    /// then expect stream fields (client.md §6.4). `NO_ENCRYPT` is set if this RECV has a plain payload.
     #[must_use]
     pub const fn for_recv(stored: Self, version: Version, encrypted: bool) -> Self {
         let kept = stored.0 & (Self::RECEIPT.0 | Self::SIGNAL.0 | Self::TOPIC.0 | Self::STREAM.0);

@@ -1,5 +1,5 @@
-//! Parses frame headers, and finds whole frames in a receive buffer (client.md §3). A header has the type, the flags and the *remaining length*,
-//! which is the size of the body.
+//! Parses frame headers, and finds whole frames in a receive buffer (client.md §3). A header has the type, the flags
+//! and the *remaining length*, which is the size of the body.
 
 use crate::Flags;
 use crate::limits::LENGTH_MAX;
@@ -110,14 +110,15 @@ pub struct FrameHead {
 }
 
 impl FrameHead {
-    /// Parses the header at the start of `buf`. The body may be incomplete. `limit` is the maximum size of the body in bytes.
+    /// Parses the header at the start of `buf`. The body may be incomplete. `limit` is the maximum size of the body in
+    /// bytes.
     ///
     /// Returns `None` when the header is incomplete.
     ///
     /// # Errors
     ///
-    /// The type is unknown, the length has more than four bytes, or the body is larger than `limit`. The error is returned as soon as it can be
-    /// detected, even if the frame is incomplete.
+    /// The type is unknown, the length has more than four bytes, or the body is larger than `limit`. The error is
+    /// returned as soon as it can be detected, even if the frame is incomplete.
     pub fn parse(buf: &[u8], limit: usize) -> Result<Option<Self>, FrameError> {
         let Some((&first, rest)) = buf.split_first() else { return Ok(None) };
         let kind = FrameType::from_byte(first)?;
@@ -138,7 +139,8 @@ impl FrameHead {
         self.head_len + self.body_len
     }
 
-    /// Returns the body inside `buf`, which must begin with the first byte of this frame. `None`: the body is incomplete.
+    /// Returns the body inside `buf`, which must begin with the first byte of this frame. `None`: the body is
+    /// incomplete.
     #[must_use]
     pub fn body<'a>(&self, buf: &'a [u8]) -> Option<&'a [u8]> {
         buf.get(self.head_len..self.total_len())
@@ -166,8 +168,8 @@ impl<'a> Frame<'a> {
     }
 }
 
-/// Finds the frame at the start of `buf` without copying. Returns its header and its size in bytes. `limit` is the maximum size of the body in bytes,
-/// usually [`crate::limits::BODY_BYTES_MAX`].
+/// Finds the frame at the start of `buf` without copying. Returns its header and its size in bytes. `limit` is the
+/// maximum size of the body in bytes, usually [`crate::limits::BODY_BYTES_MAX`].
 ///
 /// Returns `None` until the frame is complete. To get the size of an incomplete frame, use [`FrameHead::parse`].
 ///
@@ -180,8 +182,8 @@ pub fn split(buf: &[u8], limit: usize) -> Result<Option<(FrameHead, usize)>, Fra
     Ok((buf.len() >= total).then_some((head, total)))
 }
 
-/// Parses a remaining length. Returns its value and its size in bytes, or `None` when it is incomplete. Encodings that are longer than necessary are
-/// accepted (client.md §3.3).
+/// Parses a remaining length. Returns its value and its size in bytes, or `None` when it is incomplete. Encodings that
+/// are longer than necessary are accepted (client.md §3.3).
 pub(crate) fn varint(bytes: &[u8]) -> Result<Option<(usize, usize)>, FrameError> {
     let mut value = 0_usize;
     for (at, &byte) in bytes.iter().take(4).enumerate() {
@@ -215,7 +217,10 @@ mod tests {
 
     #[test]
     fn refuses_a_frame_over_the_limit_at_its_head() {
-        assert_eq!(split(&[0x30, 0x81, 0x80, 0x40], 1 << 20), Err(FrameError::OverLimit { len: (1 << 20) + 1, limit: 1 << 20 }));
+        assert_eq!(
+            split(&[0x30, 0x81, 0x80, 0x40], 1 << 20),
+            Err(FrameError::OverLimit { len: (1 << 20) + 1, limit: 1 << 20 })
+        );
         assert_eq!(split(&[0x30, 0x80, 0x80, 0x40], 1 << 20), Ok(None));
     }
 

@@ -26,8 +26,8 @@ pub fn check_connect(x: &Connect) -> Result<(), Reason> {
     if x.device_id.len() <= ID_BYTES_MAX { Ok(()) } else { Err(Reason::AUTH_FAIL) }
 }
 
-/// Checks a channel id from a client. It must not be empty, longer than [`ID_BYTES_MAX`] bytes, or the id of a command channel. It must not contain
-/// `#` or `&`. The id of a person channel must also not contain `@`.
+/// Checks a channel id from a client. It must not be empty, longer than [`ID_BYTES_MAX`] bytes, or the id of a command
+/// channel. It must not contain `#` or `&`. The id of a person channel must also not contain `@`.
 ///
 /// # Errors
 ///
@@ -63,12 +63,17 @@ mod tests {
 
     #[test]
     fn refuses_illegal_channel_ids() {
-        for (kind, id) in [(ChannelType::PERSON, "bob"), (ChannelType::AGENT, "a@b"), (ChannelType::CUSTOMER_SERVICE, "v1|shop")] {
+        for (kind, id) in
+            [(ChannelType::PERSON, "bob"), (ChannelType::AGENT, "a@b"), (ChannelType::CUSTOMER_SERVICE, "v1|shop")]
+        {
             assert_eq!(check_channel_id(kind, id), Ok(()), "{id}");
         }
-        for (kind, id) in
-            [(ChannelType::PERSON, "a@b"), (ChannelType::GROUP, "a#b"), (ChannelType::GROUP, ""), (ChannelType::GROUP, "g____cmd")]
-        {
+        for (kind, id) in [
+            (ChannelType::PERSON, "a@b"),
+            (ChannelType::GROUP, "a#b"),
+            (ChannelType::GROUP, ""),
+            (ChannelType::GROUP, "g____cmd"),
+        ] {
             assert_eq!(check_channel_id(kind, id), Err(Reason::CHANNEL_ID_ERROR), "{id}");
         }
     }
@@ -77,7 +82,8 @@ mod tests {
     fn refuses_long_strings_of_a_send() {
         let (longest, longer) = ("x".repeat(ID_BYTES_MAX), "x".repeat(ID_BYTES_MAX + 1));
         let with = |field: usize, text: &str| {
-            let [client_msg_no, topic, stream_no] = std::array::from_fn(|n| if n == field { text.to_owned() } else { String::new() });
+            let [client_msg_no, topic, stream_no] =
+                std::array::from_fn(|n| if n == field { text.to_owned() } else { String::new() });
             let send = crate::Send {
                 flags: crate::Flags::NONE,
                 setting: crate::Setting::NONE,

@@ -1,8 +1,9 @@
-//! JSON-RPC connections (client.md §14): requests, answers and notifications. A *text* is one complete JSON value in the byte stream.
+//! JSON-RPC connections (client.md §14): requests, answers and notifications. A *text* is one complete JSON value in
+//! the byte stream.
 //!
-//! A key in a request is looked up in exact camelCase first, then in any letter case, then in snake_case. If a client's `connect` used snake_case,
-//! every object sent to this client has each key twice: in camelCase and in snake_case ([`Dialect::Both`], client.md §14.7). Payloads are never
-//! encrypted on JSON-RPC connections.
+//! A key in a request is looked up in exact camelCase first, then in any letter case, then in snake_case. If a client's
+//! `connect` used snake_case, every object sent to this client has each key twice: in camelCase and in snake_case
+//! ([`Dialect::Both`], client.md §14.7). Payloads are never encrypted on JSON-RPC connections.
 
 mod object;
 mod params;

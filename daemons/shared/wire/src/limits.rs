@@ -1,6 +1,7 @@
 //! Limits of the client protocol (client.md §13). Unit: bytes, unless the name says otherwise.
 
-/// Maximum size of the body (remaining length) of a client frame. It is checked as soon as the header is read (client.md §3.3).
+/// Maximum size of the body (remaining length) of a client frame. It is checked as soon as the header is read
+/// (client.md §3.3).
 pub const BODY_BYTES_MAX: usize = wk_types::limits::FRAME_BODY_BYTES_MAX;
 /// Largest frame header: the type byte and four length bytes (client.md §3.3).
 pub const HEAD_BYTES_MAX: usize = 5;
@@ -14,7 +15,8 @@ pub const STRING_BYTES_MAX: usize = 32_767;
 pub const ID_BYTES_MAX: usize = wk_types::limits::ID_BYTES_MAX;
 /// Largest JSON-RPC text. It has room for the largest payload in base64 (client.md §13).
 pub const JSON_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of members that are read from one object of a JSON-RPC text. The largest known object has 9. Unit: members.
+/// Maximum number of members that are read from one object of a JSON-RPC text. The largest known object has 9. Unit:
+/// members.
 pub const JSON_MEMBERS_MAX: usize = 64;
 /// Longest `id` of a JSON-RPC request, including quotes. It is limited because the answer repeats it.
 pub const JSON_ID_BYTES_MAX: usize = 512;
@@ -27,4 +29,5 @@ pub const PROXY_V2_BYTES_MAX: usize = 16 + 65_535;
 
 const _: () = assert!(BODY_BYTES_MAX <= LENGTH_MAX, "an accepted body must fit the length field");
 const _: () = assert!(ID_BYTES_MAX <= STRING_BYTES_MAX, "an accepted id must fit a string field");
-const _: () = assert!(JSON_BYTES_MAX > BODY_BYTES_MAX / 3 * 4, "the base64 of the largest payload must fit a JSON text");
+const _: () =
+    assert!(JSON_BYTES_MAX > BODY_BYTES_MAX / 3 * 4, "the base64 of the largest payload must fit a JSON text");

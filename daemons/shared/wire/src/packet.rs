@@ -1,5 +1,5 @@
-//! Frames as structs (client.md §6). Frequent frames borrow their data ([`SendRef`], [`RecvRef`], [`Sendack`], [`Event`]). The others own their
-//! strings.
+//! Frames as structs (client.md §6). Frequent frames borrow their data ([`SendRef`], [`RecvRef`], [`Sendack`],
+//! [`Event`]). The others own their strings.
 
 use wk_types::{ChannelType, DeviceFlag, Reason};
 
@@ -99,7 +99,8 @@ impl SendRef<'_> {
     }
 }
 
-/// SEND (client.md §6.3) that owns its data. Used for JSON-RPC, and by clients that keep a SEND. The fields are the same as in [`SendRef`].
+/// SEND (client.md §6.3) that owns its data. Used for JSON-RPC, and by clients that keep a SEND. The fields are the
+/// same as in [`SendRef`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Send {
     /// Flags of the frame.
@@ -155,8 +156,8 @@ pub struct Sendack<'a> {
     pub message_id: i64,
     /// `client_seq` of the SEND.
     pub client_seq: u32,
-    /// Sequence number in the channel; 0 when the message is not stored. Before version 6 it is sent with 32 bits. This is enough, because channels
-    /// refuse messages beyond `u32::MAX` (client.md §11.1).
+    /// Sequence number in the channel; 0 when the message is not stored. Before version 6 it is sent with 32 bits. This
+    /// is enough, because channels refuse messages beyond `u32::MAX` (client.md §11.1).
     pub message_seq: u64,
     /// Result.
     pub reason: Reason,
@@ -171,7 +172,8 @@ pub struct RecvRef<'a> {
     pub flags: Flags,
     /// Setting; see [`Setting::for_recv`].
     pub setting: Setting,
-    /// Message key: 32 hex characters, or empty. [`crate::encode::recv_sealed`] ignores this field and computes the key itself.
+    /// Message key: 32 hex characters, or empty. [`crate::encode::recv_sealed`] ignores this field and computes the key
+    /// itself.
     pub msg_key: &'a str,
     /// Uid of the sender; empty for the system account.
     pub from_uid: &'a str,
@@ -219,7 +221,8 @@ impl RecvRef<'_> {
     }
 }
 
-/// RECV (client.md §6.4) that owns its data, for clients that keep it. Fields as in [`RecvRef`], without the stream fields.
+/// RECV (client.md §6.4) that owns its data, for clients that keep it. Fields as in [`RecvRef`], without the stream
+/// fields.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recv {
     /// Flags.
@@ -325,7 +328,13 @@ impl Suback {
     /// Creates the answer to a SUB.
     #[must_use]
     pub fn to(sub: Sub, reason: Reason) -> Self {
-        Self { sub_no: sub.sub_no, channel_id: sub.channel_id, channel_type: sub.channel_type, action: sub.action, reason }
+        Self {
+            sub_no: sub.sub_no,
+            channel_id: sub.channel_id,
+            channel_type: sub.channel_type,
+            action: sub.action,
+            reason,
+        }
     }
 }
 
@@ -344,8 +353,8 @@ pub struct Suback {
     pub reason: Reason,
 }
 
-/// EVENT (client.md §6.9), borrowed. Servers send it to JSON-RPC clients, and to binary clients of version 5 or later: see
-/// [`crate::Version::has_event`].
+/// EVENT (client.md §6.9), borrowed. Servers send it to JSON-RPC clients, and to binary clients of version 5 or later:
+/// see [`crate::Version::has_event`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event<'a> {
     /// Event id; never empty for JSON-RPC.

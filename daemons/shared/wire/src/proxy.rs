@@ -18,7 +18,8 @@ pub enum Proxy {
     Header {
         /// Size of the header. Unit: bytes.
         consumed: usize,
-        /// Address of the client. `None` when the header has none (LOCAL, UNKNOWN, UNSPEC): then use the address of the socket.
+        /// Address of the client. `None` when the header has none (LOCAL, UNKNOWN, UNSPEC): then use the address of the
+        /// socket.
         source: Option<SocketAddr>,
     },
     /// The header is invalid: close the connection.
@@ -83,7 +84,9 @@ fn port(word: &str) -> Option<u16> {
 }
 
 fn v2(bytes: &[u8]) -> Proxy {
-    let Some(&[command, family, len_high, len_low]) = bytes.get(V2_SIGNATURE.len()..).and_then(|rest| rest.first_chunk()) else {
+    let Some(&[command, family, len_high, len_low]) =
+        bytes.get(V2_SIGNATURE.len()..).and_then(|rest| rest.first_chunk())
+    else {
         return Proxy::NeedMore;
     };
     let local = match command {
@@ -108,7 +111,8 @@ fn v2(bytes: &[u8]) -> Proxy {
     }
 }
 
-/// Returns the source address and port of a version 2 header for TCP over IPv4. The target and any extensions (TLVs) are ignored.
+/// Returns the source address and port of a version 2 header for TCP over IPv4. The target and any extensions (TLVs)
+/// are ignored.
 fn v2_tcp4(rest: &[u8]) -> Option<SocketAddr> {
     let (source, rest) = rest.split_first_chunk::<4>()?;
     let (_target, rest) = rest.split_first_chunk::<4>()?;

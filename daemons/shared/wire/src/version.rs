@@ -47,8 +47,9 @@ impl Version {
         self.0 >= 3
     }
 
-    /// True when CONNACK has the server version and the node id: from version 4. The specification tests the client's version (client.md §6.2).
-    /// Testing the negotiated version gives the same result, because [`VERSION_MAX`] is at least 4.
+    /// True when CONNACK has the server version and the node id: from version 4. The specification tests the client's
+    /// version (client.md §6.2). Testing the negotiated version gives the same result, because [`VERSION_MAX`] is at
+    /// least 4.
     #[must_use]
     pub const fn has_server_version(self) -> bool {
         self.0 >= 4
@@ -60,7 +61,8 @@ impl Version {
         self.0 >= 5
     }
 
-    /// True when sequence numbers have 8 bytes, and SENDACK has the client message number: from version 6 (client.md §17.1).
+    /// True when sequence numbers have 8 bytes, and SENDACK has the client message number: from version 6
+    /// (client.md §17.1).
     #[must_use]
     pub const fn has_wide_seq(self) -> bool {
         self.0 >= 6

@@ -1,5 +1,5 @@
-//! Tests access rights on the HTTP port for clients, with members, strangers, users on a deny list, users removed a moment ago, and banned ones.
-//! Every request claims to come from ann, which the node must ignore.
+//! Tests access rights on the HTTP port for clients, with members, strangers, users on a deny list, users removed a
+//! moment ago, and banned ones. Every request claims to come from ann, which the node must ignore.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ use wk_types::{ChannelType, Reason};
 
 use super::{assert_no_token_in_logs, user_token};
 
-/// Routes that name a channel. `/conversations/delete` must come last, because it hides the channel's messages from the caller.
+/// Routes that name a channel. `/conversations/delete` must come last, because it hides the channel's messages from the
+/// caller.
 const CHANNEL_ROUTES: [&str; 8] = [
     "/channel/messagesync",
     "/channel/messageupdates",
@@ -49,8 +50,8 @@ impl ApiUser {
         Ok(Self { uid, api: Api::for_user(client_api_url, uid, &user_token(uid))? })
     }
 
-    /// Sends a request that claims to come from ann, in both URL and body. Returns the status and the text of the answer. Retries while the user is
-    /// rate limited.
+    /// Sends a request that claims to come from ann, in both URL and body. Returns the status and the text of the
+    /// answer. Retries while the user is rate limited.
     async fn request(&self, path: &str, body: &Value) -> anyhow::Result<(u16, String)> {
         // This route refuses a uid in its URL.
         let path = if path == "/message/readers" { path.to_owned() } else { format!("{path}?uid=ann&login_uid=ann") };
@@ -67,18 +68,25 @@ impl ApiUser {
         .await
     }
 
-    /// Asks all routes that name a channel. They must all agree. Returns their reason for refusing access, or `None` if they allow it. `message_id`: id
-    /// of a message in the channel.
-    async fn refusal_reason(&self, (id, channel_type): (&str, u8), message_id: &str) -> anyhow::Result<Option<&'static str>> {
+    /// Asks all routes that name a channel. They must all agree. Returns their reason for refusing access, or `None` if
+    /// they allow it. `message_id`: id of a message in the channel.
+    async fn refusal_reason(
+        &self,
+        (id, channel_type): (&str, u8),
+        message_id: &str,
+    ) -> anyhow::Result<Option<&'static str>> {
         let body = json!({
-            "uid": "ann", "login_uid": "ann", "channel_id": id, "channel_type": channel_type, "limit": 9, "message_seqs": [1],
-            "message_id": message_id, "expected_version": "0", "expected_content_epoch": "", "request_id": "1", "payload": secret_payload(),
+            "uid": "ann", "login_uid": "ann", "channel_id": id, "channel_type": channel_type, "limit": 9,
+                "message_seqs": [1],
+            "message_id": message_id, "expected_version": "0", "expected_content_epoch": "", "request_id": "1",
+                "payload": secret_payload(),
         });
         let mut reasons = Vec::new();
         for path in CHANNEL_ROUTES {
             let (status, response) = self.request(path, &body).await?;
             let context = format!("{} asks {path} for {id} of type {channel_type}: {status} {response}", self.uid);
-            let reason = ["not_a_member", "banned"].into_iter().find(|reason| response.contains(&format!("\"{reason}\"")));
+            let reason =
+                ["not_a_member", "banned"].into_iter().find(|reason| response.contains(&format!("\"{reason}\"")));
             // Nobody may edit, because a backend has written the message.
             let expected = if reason.is_some() || path == "/message/update" { 403 } else { 200 };
             ensure!(status == expected, "{context}");
@@ -99,7 +107,8 @@ impl ApiUser {
 /// Sends a message in the name of ann. Returns its id.
 async fn send_as_ann(api: &Api, (id, channel_type): (&str, u8), is_command: bool) -> anyhow::Result<String> {
     let header = json!({"red_dot": 1, "sync_once": u8::from(is_command)});
-    let message = json!({"header": header, "from_uid": "ann", "channel_id": id, "channel_type": channel_type, "payload": secret_payload()});
+    let message = json!({"header": header, "from_uid": "ann", "channel_id": id, "channel_type": channel_type,
+        "payload": secret_payload()});
     Ok(api.post_ok("/message/send", &message).await?["data"]["message_id"].to_string())
 }
 
@@ -126,18 +135,29 @@ async fn check_all_channel_types(node: &Node) -> anyhow::Result<()> {
             _ => (format!("room{channel_type}"), false),
         };
         let channel = (id.as_str(), channel_type);
-        let channel_body = |name: &str, value: Value| json!({"channel_id": id, "channel_type": channel_type, name: value});
+        let channel_body =
+            |name: &str, value: Value| json!({"channel_id": id, "channel_type": channel_type, name: value});
         api.post_ok("/channel", &channel_body("subscribers", json!(["ann", "dan", "rob"]))).await?;
         let message_id = send_as_ann(&api, channel, false).await?;
         // Dan and rob read first, so that their rows are cached when they lose access.
-        ensure!(dan.refusal_reason(channel, &message_id).await?.is_none() && rob.refusal_reason(channel, &message_id).await?.is_none());
+        ensure!(
+            dan.refusal_reason(channel, &message_id).await?.is_none()
+                && rob.refusal_reason(channel, &message_id).await?.is_none()
+        );
         api.post_ok("/channel/blacklist_add", &channel_body("uids", json!(["dan"]))).await?;
         api.post_ok("/channel/subscriber_remove", &channel_body("subscribers", json!(["rob"]))).await?;
         send_as_ann(&api, channel, false).await?;
         for outsider in [&dan, &rob, &eve] {
-            ensure!(outsider.refusal_reason(channel, &message_id).await? == NOT_A_MEMBER, "{} and type {channel_type}", outsider.uid);
+            ensure!(
+                outsider.refusal_reason(channel, &message_id).await? == NOT_A_MEMBER,
+                "{} and type {channel_type}",
+                outsider.uid
+            );
         }
-        ensure!(vic.refusal_reason(channel, &message_id).await? == NOT_A_MEMBER.filter(|_| !is_vic_visitor), "type {channel_type}");
+        ensure!(
+            vic.refusal_reason(channel, &message_id).await? == NOT_A_MEMBER.filter(|_| !is_vic_visitor),
+            "type {channel_type}"
+        );
         ensure!(ann.refusal_reason(channel, &message_id).await?.is_none(), "type {channel_type}");
     }
     check_two_party_channels(&api, &ann, &eve).await?;
@@ -151,7 +171,8 @@ async fn check_all_channel_types(node: &Node) -> anyhow::Result<()> {
         anyhow::Ok(response.contains(&secret_payload()))
     };
     for (user, path) in [(&ann, "/conversation/sync"), (&ann, "/message/sync"), (&dan, "/message/sync")] {
-        wk_testkit::wait_until("the list of a receiver", async || Ok(sees_payload(user, path).await?.then_some(()))).await?;
+        wk_testkit::wait_until("the list of a receiver", async || Ok(sees_payload(user, path).await?.then_some(())))
+            .await?;
     }
     for (user, path) in [
         (&dan, "/conversation/sync"),
@@ -175,16 +196,25 @@ async fn check_all_channel_types(node: &Node) -> anyhow::Result<()> {
 /// Checks channels with two participants: two users, or a user and an agent.
 async fn check_two_party_channels(api: &Api, ann: &ApiUser, eve: &ApiUser) -> anyhow::Result<()> {
     let internal_id = [person_channel_id("ann", "ben"), "ann@bot".to_owned()];
-    for ((peer, channel_type), internal_id) in [("ben", ChannelType::PERSON.0), ("bot", ChannelType::AGENT.0)].into_iter().zip(&internal_id)
+    for ((peer, channel_type), internal_id) in
+        [("ben", ChannelType::PERSON.0), ("bot", ChannelType::AGENT.0)].into_iter().zip(&internal_id)
     {
         let message_id = send_as_ann(api, (peer, channel_type), false).await?;
         // With the same channel id, eve gets her own chat with this peer, not ann's.
-        let (status, response) =
-            eve.request("/channel/messagesync", &json!({"login_uid": "ann", "channel_id": peer, "channel_type": channel_type})).await?;
+        let (status, response) = eve
+            .request(
+                "/channel/messagesync",
+                &json!({"login_uid": "ann", "channel_id": peer, "channel_type": channel_type}),
+            )
+            .await?;
         ensure!(status == 200 && !response.contains(&secret_payload()), "{peer}: {status} {response}");
         ensure!(eve.refusal_reason((internal_id, channel_type), &message_id).await? == NOT_A_MEMBER, "{internal_id}");
         // After the peer has blocked ann, she can still read the earlier messages.
-        api.post_ok("/channel/blacklist_add", &json!({"channel_id": peer, "channel_type": channel_type, "uids": ["ann"]})).await?;
+        api.post_ok(
+            "/channel/blacklist_add",
+            &json!({"channel_id": peer, "channel_type": channel_type, "uids": ["ann"]}),
+        )
+        .await?;
         ensure!(ann.refusal_reason((peer, channel_type), &message_id).await?.is_none(), "{peer}");
     }
     Ok(())
@@ -193,7 +223,8 @@ async fn check_two_party_channels(api: &Api, ann: &ApiUser, eve: &ApiUser) -> an
 #[tokio::test]
 async fn signed_token_authorizes_until_sign_out() -> anyhow::Result<()> {
     let secret = "0123456789abcdef0123456789abcdef";
-    let extra_yaml = format!("tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  secret: {secret}\nlogger:\n  level: 1");
+    let extra_yaml =
+        format!("tokenAuthOn: true\nclients:\n  addr: 127.0.0.1:0\n  secret: {secret}\nlogger:\n  level: 1");
     let node = Node::start(&Options { extra_yaml }).await?;
     check_signed_tokens(&node, secret).await.map_err(|err| err.context(node.log_tail()))
 }
@@ -215,7 +246,9 @@ async fn check_signed_tokens(node: &Node, secret: &str) -> anyhow::Result<()> {
         anyhow::Ok(Client::try_connect(tcp, &login).await?.connack.reason)
     };
     let http_status = async |token: &str| {
-        anyhow::Ok(Api::for_user(&client_api_url, "ann", token)?.post("/conversation/sync", &json!({"msg_count": 1})).await?.0)
+        anyhow::Ok(
+            Api::for_user(&client_api_url, "ann", token)?.post("/conversation/sync", &json!({"msg_count": 1})).await?.0,
+        )
     };
     for refused in [&expired, &wrong_key] {
         ensure!((login_reason(refused).await?, http_status(refused).await?) == (Reason::AUTH_FAIL, 401));

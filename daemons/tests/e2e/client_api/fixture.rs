@@ -1,4 +1,5 @@
-//! A node with signed tokens, the port for clients and a webhook, for the tests of recalls, streams, tokens and read receipts.
+//! A node with signed tokens, the port for clients and a webhook, for the tests of recalls, streams, tokens and read
+//! receipts.
 
 use anyhow::Context as _;
 use base64::Engine as _;
@@ -27,7 +28,8 @@ pub(super) struct Fixture {
     pub(super) client_api_url: String,
 }
 
-/// Additions to the configuration. `clients` and `webhook` are entries of a YAML flow mapping, each followed by a comma.
+/// Additions to the configuration. `clients` and `webhook` are entries of a YAML flow mapping, each followed by a
+/// comma.
 #[derive(Default)]
 pub(super) struct ExtraConfig<'a> {
     pub(super) clients: &'a str,
@@ -52,7 +54,11 @@ impl Fixture {
 
     /// Connects a phone: a client of level master that gets no EVENTs.
     pub(super) async fn connect_phone(&self, uid: &str) -> anyhow::Result<Client> {
-        Client::connect(self.node.tcp().await?, &Login { token: signed_token(uid, &json!({})), version: 4, ..Login::new(uid) }).await
+        Client::connect(
+            self.node.tcp().await?,
+            &Login { token: signed_token(uid, &json!({})), version: 4, ..Login::new(uid) },
+        )
+        .await
     }
 
     /// The port for clients, as this user.
@@ -64,15 +70,22 @@ impl Fixture {
     pub(super) async fn start_stream(&self, client_msg_no: &str) -> anyhow::Result<i64> {
         let message = channel_body(
             TEAM,
-            &json!({"from_uid": "bot", "client_msg_no": client_msg_no, "is_stream": 1, "payload": STANDARD.encode(text_payload(""))}),
+            &json!({"from_uid": "bot", "client_msg_no": client_msg_no, "is_stream": 1,
+                "payload": STANDARD.encode(text_payload(""))}),
         );
         self.api.post_ok("/message/send", &message).await?["data"]["message_id"].as_i64().context("an id")
     }
 
     /// Sends an event of a stream in [`TEAM`]. Returns the status and the answer.
-    pub(super) async fn send_event(&self, client_msg_no: &str, event_kind: &str, fields: &Value) -> anyhow::Result<(u16, Value)> {
+    pub(super) async fn send_event(
+        &self,
+        client_msg_no: &str,
+        event_kind: &str,
+        fields: &Value,
+    ) -> anyhow::Result<(u16, Value)> {
         let mut event = channel_body(TEAM, fields);
-        event["event_id"] = format!("{event_kind} {}", wk_types::hash::hash_payload(fields.to_string().as_bytes())).into();
+        event["event_id"] =
+            format!("{event_kind} {}", wk_types::hash::hash_payload(fields.to_string().as_bytes())).into();
         (event["client_msg_no"], event["event_type"]) = (client_msg_no.into(), format!("stream.{event_kind}").into());
         self.api.post("/message/event", &event).await
     }
@@ -84,7 +97,8 @@ impl Fixture {
 
     /// Waits for a webhook event about the message with this text.
     pub(super) async fn wait_webhook(&self, event: &str, content: &str) -> anyhow::Result<Value> {
-        let events = self.sink.wait_events(event, |events| events.iter().any(|item| message_text(item) == content)).await?;
+        let events =
+            self.sink.wait_events(event, |events| events.iter().any(|item| message_text(item) == content)).await?;
         events.into_iter().find(|item| message_text(item) == content).context("the event")
     }
 }
@@ -122,18 +136,31 @@ pub(super) fn message_text(message: &Value) -> String {
 }
 
 /// Sends a text, and returns the id of the message.
-pub(super) async fn send_text(client: &mut Client, (id, channel_type): Channel<'_>, content: &str) -> anyhow::Result<i64> {
+pub(super) async fn send_text(
+    client: &mut Client,
+    (id, channel_type): Channel<'_>,
+    content: &str,
+) -> anyhow::Result<i64> {
     let sent = client.send(id, channel_type, content, &text_payload(content)).await?;
     Ok(client.wait_ack(sent).await?.message_id)
 }
 
 /// Edits a message on either port. Returns the status, and the code of a refusal.
-pub(super) async fn edit_message(api: &Api, channel: Channel<'_>, id: i64, version: u32, content: &str) -> anyhow::Result<(u16, String)> {
-    let fields = json!({"message_id": id.to_string(), "expected_version": version, "payload": STANDARD.encode(text_payload(content))});
+pub(super) async fn edit_message(
+    api: &Api,
+    channel: Channel<'_>,
+    id: i64,
+    version: u32,
+    content: &str,
+) -> anyhow::Result<(u16, String)> {
+    let fields = json!({"message_id": id.to_string(), "expected_version": version,
+        "payload": STANDARD.encode(text_payload(content))});
     let (status, response) = api.post("/message/update", &channel_body(channel, &fields)).await?;
     Ok((status, response["code"].as_str().unwrap_or_default().to_owned()))
 }
 
 pub(super) async fn delete_message(api: &Api, channel: Channel<'_>, id: i64) -> anyhow::Result<()> {
-    api.post_ok("/messages/delete", &channel_body(channel, &json!({"message_idstrs": [id.to_string()]}))).await.map(drop)
+    api.post_ok("/messages/delete", &channel_body(channel, &json!({"message_idstrs": [id.to_string()]})))
+        .await
+        .map(drop)
 }

@@ -19,7 +19,9 @@ async fn send_raw_request(fixture: &Fixture, head: &str, body: &str) -> anyhow::
     let socket = TcpSocket::new_v4()?;
     socket.set_recv_buffer_size(4096)?;
     let mut stream = socket.connect(fixture.client_api_url.trim_start_matches("http://").parse()?).await?;
-    stream.write_all(format!("{head}\r\nHost: chat\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    stream
+        .write_all(format!("{head}\r\nHost: chat\r\nContent-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
+        .await?;
     Ok(stream)
 }
 
@@ -32,10 +34,12 @@ async fn unread_responses_do_not_block_other_users() -> anyhow::Result<()> {
     }
     let request = channel_body(TEAM, &json!({"limit": 9}));
     let credentials = STANDARD.encode(format!("eve:{}", signed_token("eve", &json!({}))));
-    let (head, mut stalled_streams) = (format!("POST /channel/messagesync HTTP/1.1\r\nAuthorization: Basic {credentials}"), Vec::new());
+    let (head, mut stalled_streams) =
+        (format!("POST /channel/messagesync HTTP/1.1\r\nAuthorization: Basic {credentials}"), Vec::new());
     for _ in 0..40 {
         stalled_streams.push(send_raw_request(&fixture, &head, &request.to_string()).await?);
-        // Each of eve's answers would keep its part of the budget. They would use it up within the loop, and ben would wait for minutes.
+        // Each of eve's answers would keep its part of the budget. They would use it up within the loop, and ben would
+        // wait for minutes.
         let (status, page) = fixture.user_api("ben")?.post("/channel/messagesync", &request).await?;
         ensure!(status == 200 && page["messages"][0].is_object(), "{status}");
     }
@@ -44,12 +48,17 @@ async fn unread_responses_do_not_block_other_users() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn failed_logins_and_edits_are_rate_limited() -> anyhow::Result<()> {
-    let fixture =
-        Fixture::start(ExtraConfig { clients: "editFor: 15m,", top_level: "limits: {messagesPerSecond: 1}", ..ExtraConfig::default() })
-            .await?;
+    let fixture = Fixture::start(ExtraConfig {
+        clients: "editFor: 15m,",
+        top_level: "limits: {messagesPerSecond: 1}",
+        ..ExtraConfig::default()
+    })
+    .await?;
     fixture.api.set_token("kim", "stored", 1).await?;
-    let (kim, guesser) =
-        (Api::for_user(&fixture.client_api_url, "kim", "stored")?, Api::for_user(&fixture.client_api_url, "kim", "guessed")?);
+    let (kim, guesser) = (
+        Api::for_user(&fixture.client_api_url, "kim", "stored")?,
+        Api::for_user(&fixture.client_api_url, "kim", "guessed")?,
+    );
     let status = async |api: &Api| anyhow::Ok(api.post("/message/syncack", &json!({"last_message_seq": 1})).await?.0);
     ensure!(status(&kim).await? == 200);
     let guessing = async {
@@ -59,7 +68,8 @@ async fn failed_logins_and_edits_are_rate_limited() -> anyhow::Result<()> {
     timeout(TEST_TIMEOUT, guessing).await.context("wrong tokens have no limit")??;
     ensure!((status(&kim).await?, status(&fixture.user_api("ben")?).await?) == (200, 200), "users at the same address");
 
-    let (id, user_api) = (send_text(&mut fixture.connect_phone("ann").await?, TEAM, "text").await?, fixture.user_api("ann")?);
+    let (id, user_api) =
+        (send_text(&mut fixture.connect_phone("ann").await?, TEAM, "text").await?, fixture.user_api("ann")?);
     let mut version = 0;
     while edit_message(&user_api, TEAM, id, version, "edited").await?.0 == 200 && version < 50 {
         version += 1;
@@ -71,10 +81,12 @@ async fn failed_logins_and_edits_are_rate_limited() -> anyhow::Result<()> {
 #[tokio::test]
 async fn cors_headers_are_allowed_and_idle_timeout_applies() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig { clients: "idleTimeout: 1s,", ..ExtraConfig::default() }).await?;
-    let head = "OPTIONS /conversation/sync HTTP/1.1\r\nOrigin: https://app\r\nAccess-Control-Request-Headers: authorization,traceparent";
+    let head = "OPTIONS /conversation/sync HTTP/1.1\r\nOrigin: https://app\r\n\
+        Access-Control-Request-Headers: authorization,traceparent";
     let mut response = String::new();
     // The default is 10 s.
-    timeout(Duration::from_secs(9), send_raw_request(&fixture, head, "").await?.read_to_string(&mut response)).await??;
+    timeout(Duration::from_secs(9), send_raw_request(&fixture, head, "").await?.read_to_string(&mut response))
+        .await??;
     ensure!(response.contains("access-control-allow-headers: authorization,traceparent\r\n"), "{response}");
     ensure!(response.contains("access-control-expose-headers: X-WK-Content-Epoch, Retry-After\r\n"), "{response}");
     Ok(())

@@ -12,10 +12,12 @@ use super::fixture::{ExtraConfig, Fixture, TEAM, channel_body, send_text};
 /// Counts and names of the readers of ann's message 1: read, unread, names.
 async fn read_receipts(fixture: &Fixture) -> anyhow::Result<Value> {
     let counts = fixture.api.post_ok("/message/readers", &channel_body(TEAM, &json!({"message_seqs": [1]}))).await?;
-    let page: Value =
-        serde_json::from_str(&fixture.user_api("ann")?.get("/channel/readers?channel_id=team&channel_type=2&traceId=7&_=1").await?.1)?;
+    let page: Value = serde_json::from_str(
+        &fixture.user_api("ann")?.get("/channel/readers?channel_id=team&channel_type=2&traceId=7&_=1").await?.1,
+    )?;
     let has_read = |member: &&Value| member["uid"] != "ann" && member["read_to_msg_seq"].as_u64() >= Some(1);
-    let names: Vec<_> = page["members"].as_array().into_iter().flatten().filter(has_read).map(|member| member["uid"].clone()).collect();
+    let names: Vec<_> =
+        page["members"].as_array().into_iter().flatten().filter(has_read).map(|member| member["uid"].clone()).collect();
     Ok(json!([counts["messages"][0]["readed_count"], counts["messages"][0]["unread_count"], names]))
 }
 
@@ -32,14 +34,19 @@ async fn membership_changes_do_not_affect_read_receipts() -> anyhow::Result<()> 
 
     let members = channel_body(TEAM, &json!({"subscribers": ["ann", "ben", "eve", "kim"], "reset": 1}));
     let denied = channel_body(TEAM, &json!({"uids": ["kim"]}));
-    for (path, body) in [("", &members), ("/subscriber_add", &members), ("/blacklist_add", &denied), ("/blacklist_remove", &denied)] {
+    for (path, body) in
+        [("", &members), ("/subscriber_add", &members), ("/blacklist_add", &denied), ("/blacklist_remove", &denied)]
+    {
         fixture.api.post_ok(&format!("/channel{path}"), body).await?;
         let receipts = read_receipts(&fixture).await?;
         ensure!(receipts == json!([0, 2, []]), "{path}: {receipts}");
         let history = kim.post("/channel/messagesync", &request).await?;
         ensure!(history.0 == 403 || history.1["messages"] == json!([]), "{path}: {history:?}");
     }
-    ensure!(ben.post_ok("/conversation/sync", &request).await?[0]["unread"] == 0, "unread counts are cleared, as in the original");
+    ensure!(
+        ben.post_ok("/conversation/sync", &request).await?[0]["unread"] == 0,
+        "unread counts are cleared, as in the original"
+    );
     ben.post_ok("/conversations/clearUnread", &request).await?;
     ensure!(read_receipts(&fixture).await? == json!([1, 1, ["ben"]]));
     Ok(())
@@ -48,10 +55,17 @@ async fn membership_changes_do_not_affect_read_receipts() -> anyhow::Result<()> 
 #[tokio::test]
 async fn readers_hide_command_receivers_and_erased_chats() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
-    fixture.api.post_ok("/message/send", &json!({"header": {"sync_once": 1}, "subscribers": ["ann", "ben"], "payload": "e30="})).await?;
+    fixture
+        .api
+        .post_ok(
+            "/message/send",
+            &json!({"header": {"sync_once": 1}, "subscribers": ["ann", "ben"], "payload": "e30="}),
+        )
+        .await?;
     let commands = fixture.api.post_ok("/message/sync", &json!({"uid": "ann", "limit": 9})).await?;
     let id = commands[0]["channel_id"].as_str().unwrap_or_default().trim_end_matches("____cmd");
-    let (status, response) = fixture.user_api("ann")?.get(&format!("/channel/readers?channel_id={id}&channel_type=8")).await?;
+    let (status, response) =
+        fixture.user_api("ann")?.get(&format!("/channel/readers?channel_id={id}&channel_type=8")).await?;
     ensure!(!id.is_empty() && status == 403, "{id}: {response}");
 
     let mut ben = fixture.connect_phone("ben").await?;
@@ -76,11 +90,14 @@ async fn read_access_pulls_members_from_datasource() -> anyhow::Result<()> {
         Some(json!(["ann", if is_replaced_clone.load(Ordering::Relaxed) { "kim" } else { "eve" }]))
     })
     .await?;
-    let fixture =
-        Fixture::start(ExtraConfig { top_level: &format!("datasource: {{addr: '{url}', pull: [subscribers]}}"), ..ExtraConfig::default() })
-            .await?;
-    let status =
-        async |uid, id| anyhow::Ok(fixture.user_api(uid)?.post("/channel/messagesync", &channel_body((id, 2), &json!({}))).await?.0);
+    let fixture = Fixture::start(ExtraConfig {
+        top_level: &format!("datasource: {{addr: '{url}', pull: [subscribers]}}"),
+        ..ExtraConfig::default()
+    })
+    .await?;
+    let status = async |uid, id| {
+        anyhow::Ok(fixture.user_api(uid)?.post("/channel/messagesync", &channel_body((id, 2), &json!({}))).await?.0)
+    };
     ensure!(status("eve", "empty").await? == 200, "a group without messages");
     send_text(&mut fixture.connect_phone("ann").await?, ("quiet", 2), "hello").await?;
     is_replaced.store(true, Ordering::Relaxed);

@@ -8,7 +8,8 @@ use wk_types::Reason;
 use wk_wire::Flags;
 
 use super::fixture::{
-    ExtraConfig, Fixture, TEAM, channel_body, delete_message, edit_message, message_text, payload_text, send_text, text_payload,
+    ExtraConfig, Fixture, TEAM, channel_body, delete_message, edit_message, message_text, payload_text, send_text,
+    text_payload,
 };
 
 const EDIT_WINDOW_CONFIG: &str = "editFor: 15m,";
@@ -18,16 +19,24 @@ const EDIT_OK: (u16, String) = (200, String::new());
 async fn updates_reach_subscribed_endpoints_and_survive_crash() -> anyhow::Result<()> {
     let default_events_sink = WebhookSink::start().await?;
     let webhook = format!("endpoints: [{{name: plain, url: '{}'}}],", default_events_sink.url());
-    let fixture = Fixture::start(ExtraConfig { clients: EDIT_WINDOW_CONFIG, webhook: &webhook, ..ExtraConfig::default() }).await?;
+    let fixture =
+        Fixture::start(ExtraConfig { clients: EDIT_WINDOW_CONFIG, webhook: &webhook, ..ExtraConfig::default() })
+            .await?;
     let (mut ann, mut ben) = (fixture.connect_phone("ann").await?, fixture.connect_phone("ben").await?);
     let id = send_text(&mut ann, TEAM, "first").await?;
     ensure!(payload_text(&ben.next_message().await?.payload) == "first");
 
     ensure!(edit_message(&fixture.user_api("ann")?, TEAM, id, 0, "second").await? == EDIT_OK);
     let command: Value = serde_json::from_slice(&ben.next_message().await?.payload)?;
-    ensure!(command == json!({"type": 99, "cmd": "syncMessageExtra", "param": {"channel_id": "team", "channel_type": 2}}), "{command}");
+    ensure!(
+        command == json!({"type": 99, "cmd": "syncMessageExtra", "param": {"channel_id": "team", "channel_type": 2}}),
+        "{command}"
+    );
     let event = fixture.wait_webhook("msg.updated", "second").await?;
-    ensure!((&event["change"], &event["version"], &event["message_id"]) == (&json!("user_edit"), &json!("1"), &json!(id)), "{event}");
+    ensure!(
+        (&event["change"], &event["version"], &event["message_id"]) == (&json!("user_edit"), &json!("1"), &json!(id)),
+        "{event}"
+    );
     ensure!(fixture.sink.events("msg.notify").len() == 1, "msg.notify comes first");
 
     fixture.sink.set_status(503);
@@ -38,7 +47,10 @@ async fn updates_reach_subscribed_endpoints_and_survive_crash() -> anyhow::Resul
     ensure!(fixture.wait_webhook("msg.updated", "third").await?["change"] == "backend_edit");
     delete_message(&fixture.api, TEAM, id).await?;
     let event = fixture.wait_webhook("msg.updated", "").await?;
-    ensure!((&event["change"], &event["version"], &event["from_uid"]) == (&json!("delete"), &json!("3"), &json!("ann")), "{event}");
+    ensure!(
+        (&event["change"], &event["version"], &event["from_uid"]) == (&json!("delete"), &json!("3"), &json!("ann")),
+        "{event}"
+    );
 
     // In a personal chat, each side is told the channel under its own name for it.
     let id = send_text(&mut ann, ("ben", 1), "hello").await?;
@@ -47,8 +59,12 @@ async fn updates_reach_subscribed_endpoints_and_survive_crash() -> anyhow::Resul
     ensure!(serde_json::from_slice::<Value>(&ben.next_message().await?.payload)?["param"]["channel_id"] == "ann");
 
     send_text(&mut ann, TEAM, "last").await?;
-    default_events_sink.wait_events("msg.offline", |events| events.iter().any(|item| message_text(item) == "last")).await?;
-    default_events_sink.wait_events("msg.notify", |events| events.iter().any(|item| message_text(item) == "last")).await?;
+    default_events_sink
+        .wait_events("msg.offline", |events| events.iter().any(|item| message_text(item) == "last"))
+        .await?;
+    default_events_sink
+        .wait_events("msg.notify", |events| events.iter().any(|item| message_text(item) == "last"))
+        .await?;
     ensure!(default_events_sink.events("msg.updated").is_empty());
     ensure!(
         default_events_sink.events("msg.offline").iter().all(|item| item["header"]["sync_once"] == 0),
@@ -84,11 +100,16 @@ async fn queued_webhook_events_carry_current_text() -> anyhow::Result<()> {
 #[tokio::test]
 async fn redelivery_and_offline_notice_use_current_text() -> anyhow::Result<()> {
     let top_level = "messageRetry: {interval: 5s, scanInterval: 1s}";
-    let fixture = Fixture::start(ExtraConfig { webhook: "offlineAfter: 5s,", top_level, ..ExtraConfig::default() }).await?;
-    let (mut ann, mut ben, chat) = (fixture.connect_phone("ann").await?, fixture.connect_phone("ben").await?, ("ben", 1));
+    let fixture =
+        Fixture::start(ExtraConfig { webhook: "offlineAfter: 5s,", top_level, ..ExtraConfig::default() }).await?;
+    let (mut ann, mut ben, chat) =
+        (fixture.connect_phone("ann").await?, fixture.connect_phone("ben").await?, ("ben", 1));
     ben.auto_ack = false;
     send_text(&mut ann, chat, "read").await?;
-    fixture.user_api("ben")?.post_ok("/conversations/setUnread", &channel_body(("ann", 1), &json!({"read_to_msg_seq": 1}))).await?;
+    fixture
+        .user_api("ben")?
+        .post_ok("/conversations/setUnread", &channel_body(("ann", 1), &json!({"read_to_msg_seq": 1})))
+        .await?;
     let deleted = send_text(&mut ann, chat, "deleted").await?;
     delete_message(&fixture.api, chat, deleted).await?;
     let edited = send_text(&mut ann, chat, "old").await?;
@@ -106,7 +127,8 @@ async fn redelivery_and_offline_notice_use_current_text() -> anyhow::Result<()> 
 
 #[tokio::test]
 async fn retried_dead_letter_carries_current_text() -> anyhow::Result<()> {
-    let fixture = Fixture::start(ExtraConfig { webhook: "msgNotifyEventRetryMaxCount: 1,", ..ExtraConfig::default() }).await?;
+    let fixture =
+        Fixture::start(ExtraConfig { webhook: "msgNotifyEventRetryMaxCount: 1,", ..ExtraConfig::default() }).await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.sink.refuse_containing(Some("poison"));
     let sent = ann.send("ben", 1, "poison", &text_payload("old")).await?;
@@ -116,7 +138,10 @@ async fn retried_dead_letter_carries_current_text() -> anyhow::Result<()> {
         filler_count += 1;
         fixture
             .api
-            .post_ok("/message/send", &channel_body(TEAM, &json!({"payload": "e30=", "client_msg_no": format!("other {filler_count}")})))
+            .post_ok(
+                "/message/send",
+                &channel_body(TEAM, &json!({"payload": "e30=", "client_msg_no": format!("other {filler_count}")})),
+            )
             .await?;
         Ok(fixture.node.wkctl_ok(&["webhook", "dead", "default"]).await?.contains("msg.offline").then_some(()))
     })
@@ -150,7 +175,10 @@ async fn edit_retry_is_idempotent_after_edit_window() -> anyhow::Result<()> {
     let (mut ann, user_api) = (fixture.connect_phone("ann").await?, fixture.user_api("ann")?);
     let id = send_text(&mut ann, TEAM, "old").await?;
     ensure!(edit_message(&user_api, TEAM, id, 0, "new").await? == EDIT_OK);
-    wait_until("the time limit", async || Ok((edit_message(&user_api, TEAM, id, 9, "late").await?.1 == "too_late").then_some(()))).await?;
+    wait_until("the time limit", async || {
+        Ok((edit_message(&user_api, TEAM, id, 9, "late").await?.1 == "too_late").then_some(()))
+    })
+    .await?;
     ensure!(edit_message(&user_api, TEAM, id, 0, "new").await? == EDIT_OK);
     ensure!(edit_message(&user_api, TEAM, id, 0, "other").await? == (403, "too_late".into()));
     Ok(())
@@ -161,8 +189,12 @@ async fn deny_list_applies_to_all_owner_channel_types() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
     fixture.api.post_ok("/channel", &channel_body(("ann", 10), &json!({"subscribers": ["eve"]}))).await?;
     let mut eve = fixture.connect_phone("eve").await?;
-    for (change, expected) in [("remove", Reason::SUCCESS), ("add", Reason::IN_BLACKLIST), ("remove", Reason::SUCCESS)] {
-        fixture.api.post_ok(&format!("/channel/blacklist_{change}"), &channel_body(("ann", 1), &json!({"uids": ["eve"]}))).await?;
+    for (change, expected) in [("remove", Reason::SUCCESS), ("add", Reason::IN_BLACKLIST), ("remove", Reason::SUCCESS)]
+    {
+        fixture
+            .api
+            .post_ok(&format!("/channel/blacklist_{change}"), &channel_body(("ann", 1), &json!({"uids": ["eve"]})))
+            .await?;
         for (id, channel_type) in [("ann", 1), ("ann|x", 3), ("ann", 10), ("ann", 11), ("ann@eve", 11)] {
             let sent = eve.send(id, channel_type, "", &text_payload("hello")).await?;
             let reason = eve.wait_ack(sent).await?.reason;

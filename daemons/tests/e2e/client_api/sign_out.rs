@@ -19,8 +19,13 @@ async fn can_log_in(fixture: &Fixture, token: &str, device_flag: u8) -> anyhow::
 async fn sign_out_revokes_only_earlier_tokens() -> anyhow::Result<()> {
     let fixture = Fixture::start(ExtraConfig::default()).await?;
     let claims_in_ms = || json!({"iat": unix_ms(), "exp": unix_ms() + 3600});
-    let issue =
-        || [(signed_token("ann", &json!({})), 0), (signed_token("ann", &claims_in_ms()), 0), (signed_token("ann", &json!({"flag": 7})), 7)];
+    let issue = || {
+        [
+            (signed_token("ann", &json!({})), 0),
+            (signed_token("ann", &claims_in_ms()), 0),
+            (signed_token("ann", &json!({"flag": 7})), 7),
+        ]
+    };
     let mut tokens = issue();
     for _ in 0..2 {
         for (token, flag) in &tokens {
@@ -32,7 +37,8 @@ async fn sign_out_revokes_only_earlier_tokens() -> anyhow::Result<()> {
         }
     }
     let not_yet_valid = signed_token("ann", &json!({"nbf": unix_ms() / 1000 + 600}));
-    let (status, response) = Api::for_user(&fixture.client_api_url, "ann", &not_yet_valid)?.post("/conversation/sync", &json!({})).await?;
+    let (status, response) =
+        Api::for_user(&fixture.client_api_url, "ann", &not_yet_valid)?.post("/conversation/sync", &json!({})).await?;
     ensure!(status == 401 && response.to_string().contains("nbf"), "{response}");
     wait_until("the cause in the log", async || {
         Ok(fixture.node.wkctl_ok(&["logs", "worker.user"]).await?.contains("signed out").then_some(()))

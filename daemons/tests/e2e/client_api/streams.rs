@@ -4,7 +4,9 @@ use anyhow::ensure;
 use serde_json::{Value, json};
 use wk_types::limits::{STREAM_BYTES_MAX, STREAM_KEYS_MAX};
 
-use super::fixture::{ExtraConfig, Fixture, TEAM, channel_body, delete_message, edit_message, message_text, payload_text};
+use super::fixture::{
+    ExtraConfig, Fixture, TEAM, channel_body, delete_message, edit_message, message_text, payload_text,
+};
 
 fn is_closed((status, response): (u16, Value)) -> bool {
     status == 400 && response["msg"] == "stream closed"
@@ -44,11 +46,15 @@ async fn deleting_message_closes_its_stream() -> anyhow::Result<()> {
     }
     delete_message(&fixture.api, TEAM, growing).await?;
     delete_message(&fixture.api, TEAM, silent).await?;
-    ensure!(is_closed(fixture.send_delta("growing", " three").await?) && is_closed(fixture.send_delta("silent", "one").await?));
+    ensure!(
+        is_closed(fixture.send_delta("growing", " three").await?)
+            && is_closed(fixture.send_delta("silent", "one").await?)
+    );
     ensure!(fixture.send_delta("other", " three").await?.0 == 200);
     fixture.node.kill_and_wait("worker.channel@0").await?;
     ensure!(is_closed(fixture.send_event("growing", "close", &json!({})).await?));
-    let synced = fixture.api.post_ok("/message/eventsync", &channel_body(TEAM, &json!({"client_msg_no": "growing"}))).await?;
+    let synced =
+        fixture.api.post_ok("/message/eventsync", &channel_body(TEAM, &json!({"client_msg_no": "growing"}))).await?;
     ensure!(synced["data"]["events"] == json!([]), "{synced}");
     fixture.send_event("other", "close", &json!({})).await?;
     fixture.wait_webhook("msg.updated", "one two three").await?;
@@ -70,7 +76,9 @@ async fn stream_at_size_limit_can_be_closed() -> anyhow::Result<()> {
     ensure!(fixture.send_delta("long", "c").await?.0 == 400);
     ensure!(fixture.send_event("long", "error", &json!({"payload": {"error": "too long"}})).await?.0 == 200);
     for key in 0..STREAM_KEYS_MAX {
-        fixture.send_event("wide", "delta", &json!({"event_key": format!("tool {key}"), "payload": {"n": key}})).await?;
+        fixture
+            .send_event("wide", "delta", &json!({"event_key": format!("tool {key}"), "payload": {"n": key}}))
+            .await?;
     }
     ensure!(fixture.send_event("wide", "finish", &json!({})).await?.0 == 200);
     for id in [max_bytes_id, max_keys_id] {
@@ -81,7 +89,8 @@ async fn stream_at_size_limit_can_be_closed() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn timed_out_stream_reaches_phones_and_can_resume() -> anyhow::Result<()> {
-    let fixture = Fixture::start(ExtraConfig { top_level: "channel: {streamTimeout: 3s}", ..ExtraConfig::default() }).await?;
+    let fixture =
+        Fixture::start(ExtraConfig { top_level: "channel: {streamTimeout: 3s}", ..ExtraConfig::default() }).await?;
     let mut ann = fixture.connect_phone("ann").await?;
     fixture.start_stream("answer").await?;
     fixture.send_delta("answer", "half").await?;
@@ -93,7 +102,10 @@ async fn timed_out_stream_reaches_phones_and_can_resume() -> anyhow::Result<()> 
 
     ensure!(fixture.send_delta("answer", " and more").await?.0 == 200);
     fixture.wait_webhook("msg.updated", "half and more").await?;
-    ensure!(fixture.send_delta("answer", ", done").await?.0 == 200 && fixture.send_event("answer", "close", &json!({})).await?.0 == 200);
+    ensure!(
+        fixture.send_delta("answer", ", done").await?.0 == 200
+            && fixture.send_event("answer", "close", &json!({})).await?.0 == 200
+    );
     fixture.node.kill_and_wait("worker.channel@0").await?;
     let message = fixture.api.history("ann", TEAM.0, TEAM.1).await?.remove(0);
     ensure!(message_text(&message) == "half and more, done" && message["error"].is_null(), "{message}");
@@ -103,9 +115,13 @@ async fn timed_out_stream_reaches_phones_and_can_resume() -> anyhow::Result<()> 
 
 #[tokio::test]
 async fn timed_out_stream_cannot_resume_after_recall_or_delete() -> anyhow::Result<()> {
-    let fixture = Fixture::start(ExtraConfig { top_level: "channel: {streamTimeout: 3s}", ..ExtraConfig::default() }).await?;
-    let (recalled, deleted, thinking) =
-        (fixture.start_stream("recalled").await?, fixture.start_stream("deleted").await?, fixture.start_stream("thinking").await?);
+    let fixture =
+        Fixture::start(ExtraConfig { top_level: "channel: {streamTimeout: 3s}", ..ExtraConfig::default() }).await?;
+    let (recalled, deleted, thinking) = (
+        fixture.start_stream("recalled").await?,
+        fixture.start_stream("deleted").await?,
+        fixture.start_stream("thinking").await?,
+    );
     fixture.send_event("thinking", "close", &json!({"event_key": "tool"})).await?;
     for client_msg_no in ["recalled", "deleted"] {
         fixture.send_delta(client_msg_no, client_msg_no).await?;
@@ -139,12 +155,20 @@ async fn users_cannot_read_private_keys() -> anyhow::Result<()> {
     fixture.send_event("answer", "close", &json!({})).await?;
     let request = channel_body(TEAM, &json!({"uid": "ann", "limit": 9, "msg_count": 1, "update_cursor": "0"}));
     for path in ["/channel/messagesync", "/conversation/sync", "/channel/messageupdates"] {
-        let (user_view, backend_view) =
-            (fixture.user_api("ann")?.post_ok(path, &request).await?.to_string(), fixture.api.post_ok(path, &request).await?.to_string());
-        ensure!(user_view.contains("public") && !user_view.contains("secret") && backend_view.contains("secret"), "{path}: {user_view}");
+        let (user_view, backend_view) = (
+            fixture.user_api("ann")?.post_ok(path, &request).await?.to_string(),
+            fixture.api.post_ok(path, &request).await?.to_string(),
+        );
+        ensure!(
+            user_view.contains("public") && !user_view.contains("secret") && backend_view.contains("secret"),
+            "{path}: {user_view}"
+        );
     }
     let request = channel_body(TEAM, &json!({"client_msg_no": "answer", "from_msg_event_seq": 1, "limit": 1}));
     let synced = fixture.api.post_ok("/message/eventsync", &request).await?;
-    ensure!(synced["data"]["events"][0]["event_key"] == "main", "the limit counts only events that are shown: {synced}");
+    ensure!(
+        synced["data"]["events"][0]["event_key"] == "main",
+        "the limit counts only events that are shown: {synced}"
+    );
     Ok(())
 }

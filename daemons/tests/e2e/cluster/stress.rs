@@ -17,13 +17,15 @@ async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
     let sink = WebhookSink::start().await?;
     sink.set_status(429);
     let [mut first, second, third] =
-        start_three_nodes_with(&format!("webhook: {{httpAddr: '{}', focusEvents: [msg.offline]}}\n", sink.url())).await?;
+        start_three_nodes_with(&format!("webhook: {{httpAddr: '{}', focusEvents: [msg.offline]}}\n", sink.url()))
+            .await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
     for _ in 0..10 {
         send(&first, "b25l").await?;
     }
     let backlog = async |node: &Node| {
-        let webhooks: Value = serde_json::from_slice(&node.wkctl(&["webhooks", "-o", "json"]).await?.stdout).unwrap_or_default();
+        let webhooks: Value =
+            serde_json::from_slice(&node.wkctl(&["webhooks", "-o", "json"]).await?.stdout).unwrap_or_default();
         anyhow::Ok(webhooks.get("endpoints").unwrap_or(&webhooks)[0]["waiting"].as_u64())
     };
     poll_until("stored events", async || Ok(backlog(&first).await? >= Some(10))).await?;
@@ -35,7 +37,9 @@ async fn spooled_events_survive_node_drain_and_removal() -> anyhow::Result<()> {
 
     sink.set_status(200);
     let all_arrived = |events: &[Value]| (1..=10).all(|seq| events.iter().any(|event| event["message_seq"] == seq));
-    poll_until("all events", async || Ok(all_arrived(&sink.events("msg.offline")))).await.with_context(|| successor.log_tail())?;
+    poll_until("all events", async || Ok(all_arrived(&sink.events("msg.offline"))))
+        .await
+        .with_context(|| successor.log_tail())?;
     poll_until("an empty spool", async || Ok(backlog(successor).await? == Some(0))).await
 }
 
@@ -45,13 +49,16 @@ async fn follower_forwards_3000_concurrent_syncs() -> anyhow::Result<()> {
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
     let [first, follower, _third] =
-        start_three_nodes_with(&format!("tokenAuthOn: true\nclients: {{addr: '127.0.0.1:0', secret: {SECRET}}}\n")).await?;
+        start_three_nodes_with(&format!("tokenAuthOn: true\nclients: {{addr: '127.0.0.1:0', secret: {SECRET}}}\n"))
+            .await?;
     first.api().await?.create_group("g", &["ann", "bob"]).await?;
     let (address, mut apps) = (follower.address("clients").await?, Vec::new());
     for index in 0..3_000 {
         let credentials = STANDARD.encode(format!("u{index}:{}", signed_token(&format!("u{index}"), &json!({}))));
-        let head =
-            format!("POST /conversation/sync HTTP/1.1\r\nHost: im\r\nAuthorization: Basic {credentials}\r\nContent-Length: 15\r\n\r\n");
+        let head = format!(
+            "POST /conversation/sync HTTP/1.1\r\nHost: im\r\nAuthorization: Basic {credentials}\r\n\
+             Content-Length: 15\r\n\r\n"
+        );
         apps.push((TcpStream::connect(&address).await?, head + r#"{"msg_count":1}"#));
     }
     let sync_conversations = async |(mut app, request): (TcpStream, String)| {
@@ -73,9 +80,12 @@ async fn slow_disk_replica_reports_it_and_clients_can_send() -> anyhow::Result<(
     slow.stop().await?;
     slow.set_env("WK_FAULT_WRITE_DELAY_MS", "2100");
     slow.respawn()?;
-    let is_reported =
-        |node: &Value| node["id"] == 1003 && node["cannot_store"].as_str().is_some_and(|reason| reason.contains("for each write"));
-    poll_until("a report", async || Ok(list_nodes(&first).await?.iter().any(is_reported))).await.with_context(|| slow.log_tail())?;
+    let is_reported = |node: &Value| {
+        node["id"] == 1003 && node["cannot_store"].as_str().is_some_and(|reason| reason.contains("for each write"))
+    };
+    poll_until("a report", async || Ok(list_nodes(&first).await?.iter().any(is_reported)))
+        .await
+        .with_context(|| slow.log_tail())?;
     slow.wait_state("ready").await?;
     let api = slow.api().await?;
     for path in ["/readyz", "/route"] {

@@ -19,12 +19,19 @@ impl FakeRun {
         let plan = Plan {
             users: vec!["ann".into(), "ben".into(), "cat".into()],
             conns: vec![conn(0, 0), conn(0, 1), conn(1, 0), conn(2, 0)],
-            channels: vec![Channel::Person(0, 1), Channel::Group { id: "g".into(), members: vec![0, 1, 2], offline: vec!["dan".into()] }],
+            channels: vec![
+                Channel::Person(0, 1),
+                Channel::Group { id: "g".into(), members: vec![0, 1, 2], offline: vec!["dan".into()] },
+            ],
             backends: 1,
             ..Plan::new(1)
         };
-        let mut run =
-            Self { sources: vec![SourceRecord::default(); plan.source_count()], logs: vec![Vec::new(); 2], webhooks: Vec::new(), plan };
+        let mut run = Self {
+            sources: vec![SourceRecord::default(); plan.source_count()],
+            logs: vec![Vec::new(); 2],
+            webhooks: Vec::new(),
+            plan,
+        };
         run.store(0, 0, "ann");
         run.store(0, 0, "ann");
         run.store(2, 1, "ben");
@@ -34,7 +41,10 @@ impl FakeRun {
 
     /// Sends, stores, acknowledges and delivers the next message of a source.
     fn store(&mut self, source: usize, channel: usize, from: &str) -> MessageKey {
-        let key = MessageKey { source: u16::try_from(source).unwrap(), index: u32::try_from(self.sources[source].sent.len()).unwrap() };
+        let key = MessageKey {
+            source: u16::try_from(source).unwrap(),
+            index: u32::try_from(self.sources[source].sent.len()).unwrap(),
+        };
         let (seq, id) = (self.logs[channel].len() as u64 + 1, 1000 + i64::try_from(self.webhooks.len()).unwrap());
         let acked_seq = if source < self.plan.conns.len() { seq } else { 0 };
         self.sources[source].sent.push(SentMessage {
@@ -77,7 +87,11 @@ fn duplicates_and_system_errors_are_only_counted() {
     run.sources[2].deliveries.push(duplicate);
     let duplicate = run.webhooks[0];
     run.webhooks.push(duplicate);
-    run.sources[3].sent.push(SentMessage { channel: 1, at_us: 0, responses: vec![SendResponse { reason: 15, id: 0, seq: 0, at_us: 1 }] });
+    run.sources[3].sent.push(SentMessage {
+        channel: 1,
+        at_us: 0,
+        responses: vec![SendResponse { reason: 15, id: 0, seq: 0, at_us: 1 }],
+    });
     let findings = run.findings();
     assert_eq!(findings.violations, []);
     assert_eq!((findings.counts.duplicates, findings.counts.refused), (1, 1));
@@ -114,7 +128,9 @@ fn detects_ack_mismatch() {
 fn detects_sequence_gap_and_duplicate() {
     let mut run = FakeRun::clean();
     run.logs[0][1].seq = 3;
-    for delivery in run.sources.iter_mut().flat_map(|s| &mut s.deliveries).filter(|g| g.seq == 2 && g.channel == Some(0)) {
+    for delivery in
+        run.sources.iter_mut().flat_map(|s| &mut s.deliveries).filter(|g| g.seq == 2 && g.channel == Some(0))
+    {
         delivery.seq = 3;
     }
     run.sources[0].sent[1].responses[0].seq = 3;
@@ -173,7 +189,11 @@ fn detects_missing_and_duplicate_responses() {
 #[test]
 fn detects_unexpected_refusal() {
     let mut run = FakeRun::clean();
-    run.sources[3].sent.push(SentMessage { channel: 1, at_us: 0, responses: vec![SendResponse { reason: 3, id: 0, seq: 0, at_us: 1 }] });
+    run.sources[3].sent.push(SentMessage {
+        channel: 1,
+        at_us: 0,
+        responses: vec![SendResponse { reason: 3, id: 0, seq: 0, at_us: 1 }],
+    });
     assert_eq!(run.findings().violations, [Violation::Refused { key: MessageKey { source: 3, index: 0 }, reason: 3 }]);
 }
 

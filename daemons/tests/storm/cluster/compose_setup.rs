@@ -1,5 +1,5 @@
-//! Three nodes with the settings of the original's compose file. The proxy in front of them works like the nginx of that file: it passes
-//! connections to one node after the other, whether it serves or not.
+//! Three nodes with the settings of the original's compose file. The proxy in front of them works like the nginx of
+//! that file: it passes connections to one node after the other, whether it serves or not.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -17,8 +17,8 @@ const PROXY_PORTS: [u16; 2] = [15_100, 15_200];
 /// `proxy_connect_timeout` of that compose file.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Returns the environment of node `n`, counted from 1. Only the address of the proxy differs from the compose file, which tells users to change
-/// it.
+/// Returns the environment of node `n`, counted from 1. Only the address of the proxy differs from the compose file,
+/// which tells users to change it.
 pub(super) fn node_env(n: u8, proxy_ip: Ipv4Addr) -> Vec<(String, String)> {
     let [tcp, ws] = PROXY_PORTS;
     let vars = [
@@ -85,9 +85,17 @@ async fn forward(
 ) -> io::Result<()> {
     for _ in nodes {
         let upstream = nodes[next_node.fetch_add(1, Ordering::Relaxed) % nodes.len()];
-        let Ok(Ok(mut node)) = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(upstream)).await else { continue };
+        let Ok(Ok(mut node)) = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(upstream)).await else {
+            continue;
+        };
         if proxy_protocol {
-            let line = format!("PROXY TCP4 {} {} {} {}\r\n", client_addr.ip(), upstream.ip(), client_addr.port(), upstream.port());
+            let line = format!(
+                "PROXY TCP4 {} {} {} {}\r\n",
+                client_addr.ip(),
+                upstream.ip(),
+                client_addr.port(),
+                upstream.port()
+            );
             node.write_all(line.as_bytes()).await?;
         }
         copy_bidirectional(&mut client, &mut node).await?;

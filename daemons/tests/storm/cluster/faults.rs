@@ -39,13 +39,15 @@ pub(super) enum Fault {
     OneWayPartition(u64),
     /// An operator moves the work to another node.
     Drain,
-    /// Adds a worker to each pool of the node that serves, and removes it again. This is no failure, but all nodes have to agree on each step.
+    /// Adds a worker to each pool of the node that serves, and removes it again. This is no failure, but all nodes have
+    /// to agree on each step.
     Scale,
     /// Cuts the power of the node that serves. Data that was not synced is lost.
     PowerCut,
     /// Cuts the power of all nodes at once, and starts them again.
     PowerCutAll,
-    /// Kills the node that serves, and restarts it with a disk that is some seconds old, like a snapshot of its machine.
+    /// Kills the node that serves, and restarts it with a disk that is some seconds old, like a snapshot of its
+    /// machine.
     DiskRollback,
     /// Stops another node, and restarts it with another address.
     ChangeAddress,
@@ -127,7 +129,8 @@ impl Fault {
 }
 
 impl TestCluster {
-    /// Applies the fault to the node `serving`. After a fault that blocks all messages, enough nodes are started again before this returns.
+    /// Applies the fault to the node `serving`. After a fault that blocks all messages, enough nodes are started again
+    /// before this returns.
     pub(super) async fn inject(&mut self, fault: Fault, serving: usize, recorder: &Recorder) -> anyhow::Result<()> {
         let followers = [(serving + 1) % NODES, (serving + 2) % NODES];
         match fault {
@@ -142,9 +145,9 @@ impl TestCluster {
             Fault::KillFollowerClusterDaemon => self.nodes[followers[0]].signal("cluster@0", Signal::SIGKILL).await,
             Fault::Partition(_) => self.network.set_link_up(machine_number(serving), false),
             Fault::PartitionFollower(_) => self.network.set_link_up(machine_number(followers[0]), false),
-            Fault::OneWayPartition(_) => followers
-                .into_iter()
-                .try_for_each(|follower| self.network.set_reachable(machine_number(follower), machine_number(serving), false)),
+            Fault::OneWayPartition(_) => followers.into_iter().try_for_each(|follower| {
+                self.network.set_reachable(machine_number(follower), machine_number(serving), false)
+            }),
             Fault::Drain => self.run_nodes_command(serving, "drain", serving).await,
             Fault::Scale => self.scale(serving, 2).await,
             Fault::PowerCut => self.cut_power(&[serving]).await,
@@ -172,7 +175,10 @@ impl TestCluster {
                 let killed_us = recorder.now_us();
                 tokio::time::sleep(NO_QUORUM_DURATION).await;
                 let acked_sources = recorder.count_acked_since(killed_us);
-                ensure!(acked_sources == 0, "{acked_sources} clients got acknowledgements while only one of three nodes was running");
+                ensure!(
+                    acked_sources == 0,
+                    "{acked_sources} clients got acknowledgements while only one of three nodes was running"
+                );
                 self.nodes[followers[0]].respawn()
             }
         }
@@ -183,9 +189,9 @@ impl TestCluster {
         if let Fault::Partition(seconds) | Fault::PartitionFollower(seconds) | Fault::OneWayPartition(seconds) = fault {
             tokio::time::sleep(Duration::from_secs(seconds).saturating_sub(injected_at.elapsed())).await;
             (0..NODES).try_for_each(|node| self.network.set_link_up(machine_number(node), true))?;
-            (0..NODES)
-                .filter(|follower| *follower != serving)
-                .try_for_each(|follower| self.network.set_reachable(machine_number(follower), machine_number(serving), true))?;
+            (0..NODES).filter(|follower| *follower != serving).try_for_each(|follower| {
+                self.network.set_reachable(machine_number(follower), machine_number(serving), true)
+            })?;
         }
         Ok(())
     }
@@ -220,7 +226,10 @@ impl TestCluster {
     /// Sets the number of workers in each pool of a node.
     async fn scale(&self, node: usize, workers: u16) -> anyhow::Result<()> {
         for pool in ["worker.user", "worker.channel", "worker.push"] {
-            self.nodes[node].wkctl_ok(&["scale", &format!("{pool}={workers}")]).await.with_context(|| format!("scale {pool}"))?;
+            self.nodes[node]
+                .wkctl_ok(&["scale", &format!("{pool}={workers}")])
+                .await
+                .with_context(|| format!("scale {pool}"))?;
         }
         Ok(())
     }

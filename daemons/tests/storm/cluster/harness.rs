@@ -38,7 +38,8 @@ const BACKEND_TIMEOUT: Duration = Duration::from_secs(6);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Polling interval for comparing all replicas. It is longer, because this check is expensive.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A replica counts as complete if it lags by at most this many entries. Some lag is normal, because messages are still being sent.
+/// A replica counts as complete if it lags by at most this many entries. Some lag is normal, because messages are still
+/// being sent.
 const LAG_ENTRIES_MAX: u64 = 200;
 /// Time within which a node that is back must accept clients.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -75,16 +76,23 @@ pub(super) enum ConfigStyle {
 type ChannelLogs = Vec<Vec<u8>>;
 
 impl TestCluster {
-    /// Starts all nodes at once and waits until each has a complete replica. `extra_yaml`: top-level keys for every node.
-    /// `disks`: use disks whose power can be cut.
-    pub(super) async fn start(network: Network, config_style: ConfigStyle, disks: bool, extra_yaml: &str) -> anyhow::Result<Self> {
+    /// Starts all nodes at once and waits until each has a complete replica. `extra_yaml`: top-level keys for every
+    /// node. `disks`: use disks whose power can be cut.
+    pub(super) async fn start(
+        network: Network,
+        config_style: ConfigStyle,
+        disks: bool,
+        extra_yaml: &str,
+    ) -> anyhow::Result<Self> {
         let (folder, addresses) = (Node::create_dir()?, (0..NODES).map(|n| node_ip(&network, n)).collect::<Vec<_>>());
         let proxy = match config_style {
             ConfigStyle::Documented => None,
             ConfigStyle::Original => Some(Proxy::start(network.host_ip(), &addresses).await?),
         };
         let hosts_file = folder.path().join("hosts");
-        let names = (0..NODES).map(|n| format!("{} {}\n", addresses[n], compose_setup::host_name(machine_number(n)))).collect::<String>();
+        let names = (0..NODES)
+            .map(|n| format!("{} {}\n", addresses[n], compose_setup::host_name(machine_number(n))))
+            .collect::<String>();
         std::fs::write(&hosts_file, format!("127.0.0.1 localhost\n{names}"))?;
         let disk = |n: usize| Disk::new(&folder.path().join(n.to_string()));
         let disks = if disks { (0..NODES).map(disk).collect::<anyhow::Result<_>>()? } else { Vec::new() };
@@ -102,13 +110,18 @@ impl TestCluster {
                 ),
             };
             let env: Vec<(&str, &str)> = env.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-            let folder = disks.get(n).map_or_else(Node::create_dir, |disk: &Disk| Node::create_dir_in(disk.mount_point()))?;
+            let folder =
+                disks.get(n).map_or_else(Node::create_dir, |disk: &Disk| Node::create_dir_in(disk.mount_point()))?;
             nodes.push(Node::spawn_in(folder, Some(machine), &options, &env)?);
         }
-        let apis = addresses.iter().map(|ip| Api::with_failover([api_url(*ip)], PROBE_TIMEOUT)).collect::<anyhow::Result<_>>()?;
+        let apis = addresses
+            .iter()
+            .map(|ip| Api::with_failover([api_url(*ip)], PROBE_TIMEOUT))
+            .collect::<anyhow::Result<_>>()?;
         let cluster = Self { nodes, apis, disks, proxy_and_dir: (proxy, folder), network };
         cluster.wait_in_sync().await.map_err(|err| err.context(cluster.log_tail()))?;
-        let lacks_warning = |key: &&str| !cluster.nodes.iter().all(|node| node.log_tail().contains(&format!("no effect: {key}")));
+        let lacks_warning =
+            |key: &&str| !cluster.nodes.iter().all(|node| node.log_tail().contains(&format!("no effect: {key}")));
         let unreported: Vec<&str> = compose_setup::IGNORED_SETTINGS.into_iter().filter(lacks_warning).collect();
         ensure!(
             config_style == ConfigStyle::Documented || unreported.is_empty(),
@@ -120,7 +133,11 @@ impl TestCluster {
 
     /// Returns the addresses for clients.
     pub(super) fn resolver(&self) -> anyhow::Result<Resolver> {
-        Ok(Resolver::Routed { nodes: Arc::clone(&self.apis), history_api: self.backend_api()?, has_shared_proxy: self.has_shared_proxy() })
+        Ok(Resolver::Routed {
+            nodes: Arc::clone(&self.apis),
+            history_api: self.backend_api()?,
+            has_shared_proxy: self.has_shared_proxy(),
+        })
     }
 
     /// Whether clients connect to one proxy, which passes them to any node.
@@ -137,7 +154,9 @@ impl TestCluster {
     async fn serving_nodes(&self) -> Vec<usize> {
         let healthy = async |api: &Api| api.get("/health").await.is_ok_and(|(code, _)| code == 200);
         let healthy = join_all(self.apis.iter().map(healthy)).await;
-        let is_serving = |n: usize| ServingLease::read(&self.nodes[n].runtime_dir()).is_some_and(|serving| serving.is_held_by(node_id(n)));
+        let is_serving = |n: usize| {
+            ServingLease::read(&self.nodes[n].runtime_dir()).is_some_and(|serving| serving.is_held_by(node_id(n)))
+        };
         (0..NODES).filter(|n| healthy[*n] && is_serving(*n)).collect()
     }
 
@@ -176,11 +195,13 @@ impl TestCluster {
         Ok(std::fs::remove_dir_all(self.nodes[node].dir().join("r"))?)
     }
 
-    /// Changes the port at which a stopped node listens for other nodes. Only the configuration file of this node is changed.
+    /// Changes the port at which a stopped node listens for other nodes. Only the configuration file of this node is
+    /// changed.
     pub(super) fn change_peer_port(&self, node: usize) -> anyhow::Result<()> {
         let (file, ip) = (self.nodes[node].dir().join("wukongim.yaml"), node_ip(&self.network, node));
         let (text, peer_addr) = (std::fs::read_to_string(&file)?, |port| format!("{ip}:{port}"));
-        let ports = if text.contains(&peer_addr(PEER_PORT)) { [PEER_PORT, ALT_PEER_PORT] } else { [ALT_PEER_PORT, PEER_PORT] };
+        let ports =
+            if text.contains(&peer_addr(PEER_PORT)) { [PEER_PORT, ALT_PEER_PORT] } else { [ALT_PEER_PORT, PEER_PORT] };
         Ok(std::fs::write(file, text.replace(&peer_addr(ports[0]), &peer_addr(ports[1])))?)
     }
 
@@ -195,7 +216,11 @@ impl TestCluster {
                 Ok(Err(err)) => format!("{err:#}"),
                 Err(_) => "no answer".to_owned(),
             };
-            ensure!(started_at.elapsed() < LOGIN_TIMEOUT, "node {} is back and takes no clients: {reason}", node_id(node));
+            ensure!(
+                started_at.elapsed() < LOGIN_TIMEOUT,
+                "node {} is back and takes no clients: {reason}",
+                node_id(node)
+            );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -204,7 +229,9 @@ impl TestCluster {
     pub(super) fn undo_all_faults(&mut self) -> anyhow::Result<()> {
         for n in 0..NODES {
             self.network.set_link_up(machine_number(n), true)?;
-            (0..NODES).filter(|to| *to != n).try_for_each(|to| self.network.set_reachable(machine_number(to), machine_number(n), true))?;
+            (0..NODES)
+                .filter(|to| *to != n)
+                .try_for_each(|to| self.network.set_reachable(machine_number(to), machine_number(n), true))?;
             self.nodes[n].signal_all(Signal::SIGCONT)?;
             if self.nodes[n].running_pids()?.is_empty() {
                 self.nodes[n].respawn()?;
@@ -255,7 +282,8 @@ impl TestCluster {
         Ok((nodes.len() != NODES || !nodes.iter().all(is_in_sync)).then(|| status.to_string()))
     }
 
-    /// Waits until the replicas of all nodes have the same messages with the same sequences. Returns the number of messages.
+    /// Waits until the replicas of all nodes have the same messages with the same sequences. Returns the number of
+    /// messages.
     pub(super) async fn wait_replicas_equal(&self, plan: &Plan) -> anyhow::Result<u32> {
         let started_at = Instant::now();
         loop {
@@ -266,7 +294,8 @@ impl TestCluster {
             let (first, count) = &replicas[0];
             let Some(other) = replicas.iter().position(|(replica, _)| replica != first) else { return Ok(*count) };
             if started_at.elapsed() > CONVERGE_TIMEOUT {
-                let differing = (0..first.len()).filter(|channel| first.get(*channel) != replicas[other].0.get(*channel));
+                let differing =
+                    (0..first.len()).filter(|channel| first.get(*channel) != replicas[other].0.get(*channel));
                 let differing: Vec<_> = differing.map(|channel| &plan.channels[channel]).collect();
                 bail!("nodes {} and {} have different messages in {differing:?}", node_id(0), node_id(other));
             }
@@ -282,7 +311,11 @@ impl TestCluster {
 
 /// Returns the messages in the replica of one node, and their number.
 async fn read_replica(node: &Node, plan: &Plan) -> anyhow::Result<(ChannelLogs, u32)> {
-    let data = ClusterDataClient::connect(wk_rpc::table::watch(node.runtime_dir().join(wk_rpc::table::NODE_SOCKET), "test", 0));
+    let data = ClusterDataClient::connect(wk_rpc::table::watch(
+        node.runtime_dir().join(wk_rpc::table::NODE_SOCKET),
+        "test",
+        0,
+    ));
     let (mut logs, mut total) = (ChannelLogs::new(), 0);
     for channel in &plan.channels {
         let (id, r#type) = match channel {
@@ -291,8 +324,15 @@ async fn read_replica(node: &Node, plan: &Plan) -> anyhow::Result<(ChannelLogs, 
         };
         let channel = Some(pb::ChannelRef { id, r#type });
         let read = pb::ReadRequest { channel, first: 1, last: 0, limit: READ_LIMIT, newest: false };
-        let ReplyResult::Read(read) = data.call(Op::Read(read), CLUSTER_TIMEOUT).await? else { bail!("unexpected reply to a read") };
-        ensure!(read.count < READ_LIMIT && u64::from(read.count) == read.last_seq, "{} of {} messages", read.count, read.last_seq);
+        let ReplyResult::Read(read) = data.call(Op::Read(read), CLUSTER_TIMEOUT).await? else {
+            bail!("unexpected reply to a read")
+        };
+        ensure!(
+            read.count < READ_LIMIT && u64::from(read.count) == read.last_seq,
+            "{} of {} messages",
+            read.count,
+            read.last_seq
+        );
         total += read.count;
         logs.push(read.records.into());
     }
@@ -304,9 +344,11 @@ fn cluster_config(config_style: ConfigStyle, n: usize, addresses: &[Ipv4Addr]) -
     if config_style == ConfigStyle::Original {
         return format!("cluster:\n  addr: tcp://0.0.0.0:{PEER_PORT}");
     }
-    let init_nodes: Vec<String> = addresses.iter().enumerate().map(|(n, ip)| format!("{}@{ip}:{PEER_PORT}", node_id(n))).collect();
+    let init_nodes: Vec<String> =
+        addresses.iter().enumerate().map(|(n, ip)| format!("{}@{ip}:{PEER_PORT}", node_id(n))).collect();
     format!(
-        "cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  slotGroupCount: 4\n  initNodes: [{}]",
+        "cluster:\n  nodeId: {}\n  addr: tcp://{}:{PEER_PORT}\n  token: sixteen letters.\n  slotGroupCount: 4\n  \
+         initNodes: [{}]",
         node_id(n),
         addresses[n],
         init_nodes.join(", ")

@@ -1,11 +1,12 @@
-//! Opens buckets that this worker has gained. It activates them, distributes the journal entries after their cursors again, and then processes new
-//! messages.
+//! Opens buckets that this worker has gained. It activates them, distributes the journal entries after their cursors
+//! again, and then processes new messages.
 //!
 //! Why no acknowledged message is lost or overtaken:
-//! - The cursor of a bucket is stored before its first append. So a bucket without a cursor never had an append, and can start at the group's
-//!   applied index.
-//! - The takeover writes the cursors to the group's raft log, after everything that an earlier owner has sent. From then on, the cluster refuses
-//!   earlier owners. So all their messages are in the journal at or before the index of the takeover, and the appends of this worker come after it.
+//! - The cursor of a bucket is stored before its first append. So a bucket without a cursor never had an append, and
+//!   can start at the group's applied index.
+//! - The takeover writes the cursors to the group's raft log, after everything that an earlier owner has sent. From
+//!   then on, the cluster refuses earlier owners. So all their messages are in the journal at or before the index of
+//!   the takeover, and the appends of this worker come after it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,7 +58,8 @@ pub struct Activation {
 }
 
 impl Activation {
-    /// Opens `buckets`. Retries as long as the node table says that they belong to this worker. Ends early when the pool has ended.
+    /// Opens `buckets`. Retries as long as the node table says that they belong to this worker. Ends early when the
+    /// pool has ended.
     pub async fn run(self, mut buckets: Vec<u16>) {
         let mut backoff = Backoff::default();
         loop {
@@ -76,9 +78,14 @@ impl Activation {
             match self.try_once(&buckets, owner).await {
                 Ok(()) | Err(ActivateError::PoolClosed) => return,
                 Err(ActivateError::Call(err)) if err.code() == Code::Fenced => {
-                    tracing::error!(?owner, "the buckets stay closed: the cluster knows a newer owner than the one in the node table");
+                    tracing::error!(
+                        ?owner,
+                        "the buckets stay closed: the cluster knows a newer owner than the one in the node table"
+                    );
                 }
-                Err(err) => tracing::warn!(%err, source = ?std::error::Error::source(&err), "buckets cannot be opened yet"),
+                Err(err) => {
+                    tracing::warn!(%err, source = ?std::error::Error::source(&err), "buckets cannot be opened yet")
+                }
             }
             tokio::time::sleep(backoff.next_delay().max(Duration::from_millis(50))).await;
         }
@@ -111,7 +118,8 @@ impl Activation {
         }
         // Each channel belongs to one group, so its entries stay in order even when groups are read in parallel.
         let reads = by_group.into_iter().map(|(group, start_indexes)| {
-            let last_index = usize::try_from(group).ok().and_then(|group_index| applied.get(group_index)).copied().unwrap_or(0);
+            let last_index =
+                usize::try_from(group).ok().and_then(|group_index| applied.get(group_index)).copied().unwrap_or(0);
             replay_group(cluster, inbox, group, start_indexes, last_index)
         });
         stream::iter(reads).buffer_unordered(JOURNAL_READS_IN_FLIGHT).try_collect::<()>().await?;
@@ -124,9 +132,13 @@ impl Activation {
 /// Journal index after which the distribution of each bucket continues.
 fn start_indexes(loaded: &pb::LoadCursorsReply, group_count: u32, buckets: &[u16]) -> BTreeMap<u16, u64> {
     let applied = |bucket: u16| {
-        usize::try_from(u32::from(bucket) % group_count).ok().and_then(|group_index| loaded.applied.get(group_index)).copied()
+        usize::try_from(u32::from(bucket) % group_count)
+            .ok()
+            .and_then(|group_index| loaded.applied.get(group_index))
+            .copied()
     };
-    let mut start_indexes: BTreeMap<u16, u64> = buckets.iter().map(|bucket| (*bucket, applied(*bucket).unwrap_or(0))).collect();
+    let mut start_indexes: BTreeMap<u16, u64> =
+        buckets.iter().map(|bucket| (*bucket, applied(*bucket).unwrap_or(0))).collect();
     for cursor in &loaded.cursors {
         let bucket = u16::try_from(cursor.bucket).ok();
         if let Some(start) = bucket.and_then(|bucket| start_indexes.get_mut(&bucket)) {
@@ -141,8 +153,9 @@ fn cursor(bucket: u16, group_count: u32, index: u64) -> pb::Cursor {
     pb::Cursor { consumer: CONSUMER.to_owned(), group: bucket % group_count, bucket, index, remove: false }
 }
 
-/// Passes the journal of one group to the pool, page by page, as fast as the pool can distribute it. `start_indexes` has each bucket with the index after
-/// which its distribution continues. For an idle bucket, this index can be far behind.
+/// Passes the journal of one group to the pool, page by page, as fast as the pool can distribute it. `start_indexes`
+/// has each bucket with the index after which its distribution continues. For an idle bucket, this index can be far
+/// behind.
 async fn replay_group(
     cluster: &ClusterDataClient,
     inbox: &Inbox<Control>,
@@ -154,8 +167,16 @@ async fn replay_group(
     while after < last_index {
         let buckets = start_indexes.iter().map(|(bucket, _)| u32::from(*bucket)).collect();
         let after_each = start_indexes.iter().map(|(_, index)| *index).collect();
-        let request =
-            pb::JournalRequest { group, after, limit: JOURNAL_PAGE_ENTRIES, buckets, after_each, wait_ms: 0, bare: false, changes: false };
+        let request = pb::JournalRequest {
+            group,
+            after,
+            limit: JOURNAL_PAGE_ENTRIES,
+            buckets,
+            after_each,
+            wait_ms: 0,
+            bare: false,
+            changes: false,
+        };
         let reply = cluster.journal(request).await?;
         let next = reply.upto.max(reply.entries.last().map_or(0, |entry| entry.index));
         if !reply.entries.is_empty() {

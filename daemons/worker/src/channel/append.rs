@@ -1,7 +1,7 @@
 //! Appends messages to the log: builds the batches, handles the replies, and retries appends whose outcome is unknown.
 //!
-//! No timer delays a batch. Waiting messages are sent as soon as fewer than [`APPENDS_IN_FLIGHT`] requests are in flight; those that come meanwhile
-//! form the next request.
+//! No timer delays a batch. Waiting messages are sent as soon as fewer than [`APPENDS_IN_FLIGHT`] requests are in
+//! flight; those that come meanwhile form the next request.
 
 use std::collections::VecDeque;
 
@@ -17,7 +17,9 @@ use wk_types::limits::APPEND_CHANNELS_MAX;
 use super::buckets::Buckets;
 use super::handler::{ChannelWorker, Output, Rules};
 use super::state::{Append, Channel, DecidedMessage, Incoming, Verdict};
-use crate::limits::{APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPEND_RETRY_MAX_MS, APPEND_RETRY_MIN_MS, APPENDS_IN_FLIGHT};
+use crate::limits::{
+    APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPEND_RETRY_MAX_MS, APPEND_RETRY_MIN_MS, APPENDS_IN_FLIGHT,
+};
 use crate::origin::Now;
 
 /// Channels that have messages to append.
@@ -40,14 +42,18 @@ impl AppendQueue {
         }
     }
 
-    /// Sends the next requests and returns their number. `prepare` returns the frame of a channel and the number of its messages.
+    /// Sends the next requests and returns their number. `prepare` returns the frame of a channel and the number of its
+    /// messages.
     fn send(&mut self, mut prepare: impl FnMut(usize) -> Option<(Bytes, usize)>, output: &mut impl Output) -> u64 {
         let mut sent = 0;
         while !self.ready.is_empty() && self.in_flight.len() < APPENDS_IN_FLIGHT {
             let mut indexes = Vec::new();
             let mut batches = BytesMut::new();
             let mut message_count = 0;
-            while batches.len() < APPEND_BYTES_MAX && message_count < APPEND_MESSAGES_MAX && indexes.len() < APPEND_CHANNELS_MAX {
+            while batches.len() < APPEND_BYTES_MAX
+                && message_count < APPEND_MESSAGES_MAX
+                && indexes.len() < APPEND_CHANNELS_MAX
+            {
                 let Some(index) = self.ready.pop_front() else { break };
                 let Some((frame, count)) = prepare(index) else { continue };
                 batches.extend_from_slice(&frame);
@@ -64,7 +70,8 @@ impl AppendQueue {
 }
 
 impl ChannelWorker {
-    /// Finishes messages at the front of the queue that need no append. Queues the channel when the message in front has to be stored.
+    /// Finishes messages at the front of the queue that need no append. Queues the channel when the message in front
+    /// has to be stored.
     pub(super) fn advance_queue(&mut self, index: usize, now: Now, output: &mut impl Output) {
         loop {
             let Some(channel) = self.channels.get_mut(index) else { return };
@@ -98,7 +105,8 @@ impl ChannelWorker {
             }
             Verdict::Duplicate(id, seq) => {
                 self.counts.duplicates += 1;
-                // Do not distribute it again: this process did so when it stored the message, or when it read the journal after its start.
+                // Do not distribute it again: this process did so when it stored the message, or when it read the
+                // journal after its start.
                 respond(&incoming, Reason::SUCCESS, (id, seq), output);
             }
             Verdict::DistributeOnly => self.enqueue_unstored(index, incoming, now),
@@ -107,7 +115,8 @@ impl ChannelWorker {
         }
     }
 
-    /// Sends the next requests, with one batch per ready channel. Sends nothing while too many bytes wait for distribution.
+    /// Sends the next requests, with one batch per ready channel. Sends nothing while too many bytes wait for
+    /// distribution.
     pub(super) fn start_appends(&mut self, output: &mut impl Output) {
         if self.distribution.has_capacity() {
             let prepare = |index| prepare_frame(self.channels.get_mut(index)?, &mut self.buckets, &self.rules);
@@ -116,10 +125,17 @@ impl ChannelWorker {
     }
 
     /// Handles the reply to a request; `Err`: the whole request failed with this code.
-    pub fn on_append_reply(&mut self, request_id: usize, reply: Result<pb::AppendReply, Code>, now: Now, output: &mut impl Output) {
+    pub fn on_append_reply(
+        &mut self,
+        request_id: usize,
+        reply: Result<pb::AppendReply, Code>,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         let Some(indexes) = self.appends.in_flight.try_remove(request_id) else { return };
         let mut results = match reply {
-            // A reply with the wrong number of channels is a bug in the cluster. Its results cannot be matched to the channels.
+            // A reply with the wrong number of channels is a bug in the cluster. Its results cannot be matched to the
+            // channels.
             Ok(reply) if reply.channels.len() == indexes.len() => reply.channels.into_iter().map(Ok).collect(),
             Ok(_) => vec![Err(Code::UnknownOutcome); indexes.len()],
             Err(code) => vec![Err(code); indexes.len()],
@@ -127,7 +143,9 @@ impl ChannelWorker {
         .into_iter();
         for index in indexes {
             match results.next() {
-                Some(Ok(pb::ChannelAppended { error: Some(error), .. })) => self.on_append_failed(index, error.code(), now, output),
+                Some(Ok(pb::ChannelAppended { error: Some(error), .. })) => {
+                    self.on_append_failed(index, error.code(), now, output)
+                }
                 Some(Ok(appended)) => self.on_stored(index, &appended, now, output),
                 Some(Err(code)) => self.on_append_failed(index, code, now, output),
                 None => {}
@@ -137,7 +155,13 @@ impl ChannelWorker {
     }
 
     /// Acknowledges and distributes the messages of a stored batch, in order.
-    pub(super) fn on_stored(&mut self, index: usize, appended: &pb::ChannelAppended, now: Now, output: &mut impl Output) {
+    pub(super) fn on_stored(
+        &mut self,
+        index: usize,
+        appended: &pb::ChannelAppended,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         let Some(channel) = self.channels.get_mut(index) else { return };
         if channel.conversations.hold_responses(appended) {
             return;
@@ -165,18 +189,25 @@ impl ChannelWorker {
             let duplicate = appended.duplicates.get(position).copied().unwrap_or(false);
             position += 1;
             if seq == 0 {
-                self.apply_verdict(index, DecidedMessage { incoming, verdict: Verdict::StoreFailed(Code::Importing) }, now, output);
+                self.apply_verdict(
+                    index,
+                    DecidedMessage { incoming, verdict: Verdict::StoreFailed(Code::Importing) },
+                    now,
+                    output,
+                );
                 continue;
             }
             respond(&incoming, Reason::SUCCESS, (id, seq), output);
             if duplicate {
                 self.counts.duplicates += 1;
-                // An earlier attempt of this append stored it and the reply was lost, so it still has to be distributed. Messages that were stored
-                // before a restart of this worker were distributed from the journal.
+                // An earlier attempt of this append stored it and the reply was lost, so it still has to be
+                // distributed. Messages that were stored before a restart of this worker were distributed from the
+                // journal.
                 if id != incoming.message_id || !retried {
                     continue;
                 }
-                // The journal entry of the earlier attempt has an unknown index above `cursor_floor`, so the cursor must not pass `cursor_floor` yet.
+                // The journal entry of the earlier attempt has an unknown index above `cursor_floor`, so the cursor
+                // must not pass `cursor_floor` yet.
                 retried_count += 1;
                 self.enqueue_stored(index, incoming, seq, appended.timestamp, cursor_floor + 1);
                 continue;
@@ -239,19 +270,21 @@ impl ChannelWorker {
                 self.appends.enqueue(index, channel);
             }
         }
-        let in_flight: Vec<usize> = self.appends.in_flight.iter().flat_map(|(_, indexes)| indexes.iter().copied()).collect();
+        let in_flight: Vec<usize> =
+            self.appends.in_flight.iter().flat_map(|(_, indexes)| indexes.iter().copied()).collect();
         for index in in_flight {
             self.expire_append(index, now, output);
         }
     }
 
-    /// Responds to clients that have waited too long, with reason 15. Returns true if the append was cancelled, which is possible only if none of its
-    /// messages was stored. Its messages are then in the queue again.
+    /// Responds to clients that have waited too long, with reason 15. Returns true if the append was cancelled, which
+    /// is possible only if none of its messages was stored. Its messages are then in the queue again.
     fn expire_append(&mut self, index: usize, now: Now, output: &mut impl Output) -> bool {
         let Some(channel) = self.channels.get_mut(index) else { return false };
         let Some(append) = &mut channel.append else { return false };
-        let is_overdue =
-            |entry: &DecidedMessage| entry.verdict == Verdict::Store && !entry.incoming.responded && Self::is_expired(&entry.incoming, now);
+        let is_overdue = |entry: &DecidedMessage| {
+            entry.verdict == Verdict::Store && !entry.incoming.responded && Self::is_expired(&entry.incoming, now)
+        };
         if !append.entries.iter().any(is_overdue) {
             return false;
         }
@@ -285,14 +318,26 @@ fn respond(incoming: &Incoming, reason: Reason, id_and_seq: (i64, u64), output: 
 }
 
 /// Like [`respond`], with the error of the cluster.
-fn respond_with_code(incoming: &Incoming, reason: Reason, code: Code, id_and_seq: (i64, u64), output: &mut impl Output) {
+fn respond_with_code(
+    incoming: &Incoming,
+    reason: Reason,
+    code: Code,
+    id_and_seq: (i64, u64),
+    output: &mut impl Output,
+) {
     if !incoming.responded {
-        let ack = item::Sendack { message_id: incoming.message_id, stored_id: id_and_seq.0, message_seq: id_and_seq.1, reason };
+        let ack = item::Sendack {
+            message_id: incoming.message_id,
+            stored_id: id_and_seq.0,
+            message_seq: id_and_seq.1,
+            reason,
+        };
         output.send_sendack(incoming.conn, &ack, code, incoming.origin);
     }
 }
 
-/// Returns the frame of a channel's append and the number of its messages. Repeats an unfinished append, or gathers a new one from the queue.
+/// Returns the frame of a channel's append and the number of its messages. Repeats an unfinished append, or gathers a
+/// new one from the queue.
 fn prepare_frame(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) -> Option<(Bytes, usize)> {
     channel.in_append_queue = false;
     if !buckets.is_open(channel.bucket) {
@@ -307,8 +352,8 @@ fn prepare_frame(channel: &mut Channel, buckets: &mut Buckets, rules: &Rules) ->
     Some((append.frame.clone(), append.message_count))
 }
 
-/// Takes the next batch from a channel's queue, in order and up to the limits. Messages between them that need no append are included, so that
-/// all responses stay in order.
+/// Takes the next batch from a channel's queue, in order and up to the limits. Messages between them that need no
+/// append are included, so that all responses stay in order.
 fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> Append {
     let mut entries = Vec::new();
     let mut message_count = 0;
@@ -333,5 +378,13 @@ fn build_batch(cursor_floor: u64, channel: &mut Channel, rules: &Rules) -> Appen
         .filter(|entry| entry.verdict == Verdict::Store)
         .map(|entry| (entry.incoming.conn, &*entry.incoming.sender_channel_id));
     ChannelBatch::encode_with_senders(&mut frame, &channel.key.id, channel.key.kind, to_store.into_iter(), senders);
-    Append { entries, frame: frame.freeze(), message_count, attempts: 0, outcome_unknown: false, in_flight: false, cursor_floor }
+    Append {
+        entries,
+        frame: frame.freeze(),
+        message_count,
+        attempts: 0,
+        outcome_unknown: false,
+        in_flight: false,
+        cursor_floor,
+    }
 }

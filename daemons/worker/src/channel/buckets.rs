@@ -11,7 +11,8 @@ use crate::limits::CURSOR_LAG_MAX;
 struct BucketState {
     /// This worker owns the bucket.
     owned: bool,
-    /// Its cursor is stored and its journal was read, so its messages are processed. INVARIANT: only an owned bucket is open.
+    /// Its cursor is stored and its journal was read, so its messages are processed. INVARIANT: only an owned bucket is
+    /// open.
     open: bool,
     /// Id of the activation (an attempt to take buckets over) that may open this bucket.
     activation_id: u64,
@@ -79,8 +80,8 @@ impl Buckets {
         gained
     }
 
-    /// Begins to activate these buckets. Returns the id of this activation. The buckets stay closed until [`Buckets::open`] is called with this
-    /// id.
+    /// Begins to activate these buckets. Returns the id of this activation. The buckets stay closed until
+    /// [`Buckets::open`] is called with this id.
     pub fn activate(&mut self, buckets: &[u16]) -> u64 {
         self.last_activation_id += 1;
         for bucket in buckets.iter().filter_map(|bucket| Bucket::from_index(*bucket)) {
@@ -93,7 +94,9 @@ impl Buckets {
 
     /// Cursor of a bucket, if this activation is still in progress for it.
     pub fn activating_tracker(&mut self, bucket: Bucket, activation_id: u64) -> Option<&mut CursorTracker> {
-        Some(self.state_mut(bucket)).filter(|state| state.activation_id == activation_id && !state.open).map(|state| &mut state.tracker)
+        Some(self.state_mut(bucket))
+            .filter(|state| state.activation_id == activation_id && !state.open)
+            .map(|state| &mut state.tracker)
     }
 
     /// Sets the cursors of gained buckets to their stored positions, from which distribution continues.
@@ -101,7 +104,9 @@ impl Buckets {
         self.group_count = group_count;
         self.group_max_index.resize(usize::try_from(group_count).unwrap_or(0), 0);
         for (bucket, index) in start_indexes {
-            if let Some(tracker) = Bucket::from_index(*bucket).and_then(|bucket| self.activating_tracker(bucket, activation_id)) {
+            if let Some(tracker) =
+                Bucket::from_index(*bucket).and_then(|bucket| self.activating_tracker(bucket, activation_id))
+            {
                 tracker.restart(*index);
             }
         }
@@ -122,13 +127,16 @@ impl Buckets {
 
     /// Records that the journal of a group has reached this index.
     pub fn record_group_index(&mut self, group: u32, index: u64) {
-        if let Some(max_index) = usize::try_from(group).ok().and_then(|group_index| self.group_max_index.get_mut(group_index)) {
+        if let Some(max_index) =
+            usize::try_from(group).ok().and_then(|group_index| self.group_max_index.get_mut(group_index))
+        {
             *max_index = (*max_index).max(index);
         }
     }
 
-    /// Returns cursors to save now. Call [`Buckets::mark_cursors_saved`] when they are stored. The cursor of an idle bucket is advanced to the latest
-    /// index of its group if it lags by more than [`CURSOR_LAG_MAX`], or if `include_idle` is true.
+    /// Returns cursors to save now. Call [`Buckets::mark_cursors_saved`] when they are stored. The cursor of an idle
+    /// bucket is advanced to the latest index of its group if it lags by more than [`CURSOR_LAG_MAX`], or if
+    /// `include_idle` is true.
     pub fn unsaved_cursors(&mut self, include_idle: bool) -> Vec<pb::Cursor> {
         if self.group_count == 0 {
             return Vec::new();
@@ -140,7 +148,11 @@ impl Buckets {
                 continue;
             }
             let group = bucket % group_count;
-            let max_index = usize::try_from(group).ok().and_then(|group_index| group_max_index.get(group_index)).copied().unwrap_or(0);
+            let max_index = usize::try_from(group)
+                .ok()
+                .and_then(|group_index| group_max_index.get(group_index))
+                .copied()
+                .unwrap_or(0);
             if include_idle || max_index > state.tracker.cursor().saturating_add(CURSOR_LAG_MAX) {
                 state.tracker.catch_up(max_index);
             }
@@ -154,7 +166,9 @@ impl Buckets {
     /// Records that the cluster has stored these cursors.
     pub fn mark_cursors_saved(&mut self, cursors: &[pb::Cursor]) {
         for cursor in cursors {
-            if let Some(state) = usize::try_from(cursor.bucket).ok().and_then(|bucket_index| self.states.get_mut(bucket_index)) {
+            if let Some(state) =
+                usize::try_from(cursor.bucket).ok().and_then(|bucket_index| self.states.get_mut(bucket_index))
+            {
                 state.tracker.saved_up_to(cursor.index);
             }
         }
@@ -162,7 +176,8 @@ impl Buckets {
 
     /// True when all messages of owned buckets that match `is_moving` are distributed, and the cursors are stored.
     pub fn can_release(&self, is_moving: impl Fn(Bucket) -> bool) -> bool {
-        let is_busy = |state: &BucketState| !state.open || !state.tracker.is_idle() || state.tracker.unsaved().is_some();
+        let is_busy =
+            |state: &BucketState| !state.open || !state.tracker.is_idle() || state.tracker.unsaved().is_some();
         !Bucket::all().zip(&self.states).any(|(bucket, state)| state.owned && is_moving(bucket) && is_busy(state))
     }
 }

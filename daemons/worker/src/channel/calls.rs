@@ -89,11 +89,14 @@ impl ClusterCaller {
         match call {
             Call::Lookup(request_id, queries) => Box::pin(async move {
                 let responses = cluster.lookup(queries).await;
-                Reply::Lookup(request_id, responses.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok())
+                Reply::Lookup(
+                    request_id,
+                    responses.inspect_err(|err| tracing::debug!(%err, "lookup failed and will be retried")).ok(),
+                )
             }),
-            Call::LoadMembers(channel_index, epoch, list) => {
-                Box::pin(async move { Reply::Members(channel_index, epoch, members_or_retry(read_members(&cluster, list).await)) })
-            }
+            Call::LoadMembers(channel_index, epoch, list) => Box::pin(async move {
+                Reply::Members(channel_index, epoch, members_or_retry(read_members(&cluster, list).await))
+            }),
             Call::LoadSystemUids => Box::pin(async move {
                 let channel = pb::ChannelRef { id: String::new(), r#type: 0 };
                 let list = pb::ListKey { list: pb::List::SystemUids.into(), channel: Some(channel) };
@@ -111,8 +114,9 @@ impl ClusterCaller {
                 })
             }
             Call::CreateConversations(request_id, changes) => Box::pin(async move {
-                let created =
-                    timeout(CONVERSATIONS_TIMEOUT, propose_all(&cluster, changes)).await.unwrap_or(Err(CallError::UnknownOutcome));
+                let created = timeout(CONVERSATIONS_TIMEOUT, propose_all(&cluster, changes))
+                    .await
+                    .unwrap_or(Err(CallError::UnknownOutcome));
                 if let Err(err) = &created {
                     tracing::debug!(%err, "conversations could not be created");
                 }
@@ -120,7 +124,15 @@ impl ClusterCaller {
             }),
             Call::Activate(activation_id, buckets) => {
                 let (inbox, table) = (Arc::clone(&self.inbox), self.table.clone());
-                let activation = Activation { id: activation_id, cluster, inbox, table, instance: self.instance, owner, bug: self.bug };
+                let activation = Activation {
+                    id: activation_id,
+                    cluster,
+                    inbox,
+                    table,
+                    instance: self.instance,
+                    owner,
+                    bug: self.bug,
+                };
                 Box::pin(async move {
                     activation.run(buckets).await;
                     Reply::Activated
@@ -143,11 +155,13 @@ impl ClusterCaller {
             }),
             Call::CompleteMessage(stream, stream_end) => Box::pin(async move {
                 let completed = completion::complete_message(&cluster, &stream_end).await;
-                let completed = completed.inspect_err(|err| tracing::debug!(%err, "message of a stream has no text yet"));
+                let completed =
+                    completed.inspect_err(|err| tracing::debug!(%err, "message of a stream has no text yet"));
                 Reply::MessageCompleted(stream, completed.map_err(|err| error_code(&err)))
             }),
             Call::SaveStreams(request_id, commands) => Box::pin(async move {
-                let saved = cluster.propose(commands).await.inspect_err(|err| tracing::debug!(%err, "streams are not saved"));
+                let saved =
+                    cluster.propose(commands).await.inspect_err(|err| tracing::debug!(%err, "streams are not saved"));
                 Reply::StreamsSaved(request_id, saved.map(drop).map_err(|err| error_code(&err)))
             }),
         }
@@ -176,7 +190,8 @@ fn is_refused(err: &CallError) -> bool {
     matches!(err.code(), Code::Rejected | Code::TooLarge)
 }
 
-/// Members of a channel; `None` if they cannot be read now. If the cluster refuses the channel id as invalid, the channel has no members.
+/// Members of a channel; `None` if they cannot be read now. If the cluster refuses the channel id as invalid, the
+/// channel has no members.
 fn members_or_retry(members: Result<Vec<String>, CallError>) -> Option<Vec<String>> {
     match members {
         Err(err) if is_refused(&err) => Some(Vec::new()),

@@ -1,16 +1,17 @@
-//! Creates the conversations of users whose uids are part of the channel id, as in a chat between two users. These users are on no member list, so
-//! this happens with the first message.
+//! Creates the conversations of users whose uids are part of the channel id, as in a chat between two users. These
+//! users are on no member list, so this happens with the first message.
 //!
-//! The queries for these conversations are sent together with the queries for the permission check. The first message is answered when the
-//! conversations exist, so that both users find them at once. It is also answered when the first attempt to create them has failed. The distribution
-//! of a stored message counts as done only when they exist: the cursor waits, so a crash repeats the work. When they are known to exist, each batch
-//! only compares the versions of both users' rows.
+//! The queries for these conversations are sent together with the queries for the permission check. The first message
+//! is answered when the conversations exist, so that both users find them at once. It is also answered when the first
+//! attempt to create them has failed. The distribution of a stored message counts as done only when they exist: the
+//! cursor waits, so a crash repeats the work. When they are known to exist, each batch only compares the versions of
+//! both users' rows.
 //!
-//! Conversations are also removed elsewhere, when a user blocks another one or is erased. The user worker then reports changed rows of this
-//! user, and the next message queries again.
+//! Conversations are also removed elsewhere, when a user blocks another one or is erased. The user worker then reports
+//! changed rows of this user, and the next message queries again.
 //!
-//! Few requests are in flight, each for many channels. When new channels come faster than the cluster can handle, their responses wait, and the
-//! load on the cluster does not grow.
+//! Few requests are in flight, each for many channels. When new channels come faster than the cluster can handle, their
+//! responses wait, and the load on the cluster does not grow.
 
 use std::collections::VecDeque;
 
@@ -72,23 +73,28 @@ pub struct ConversationRequests {
 impl ConversationState {
     /// True when a message waits for the conversations, or the cluster is creating them.
     pub fn is_busy(&self) -> bool {
-        matches!(self, Self::Pending(pending) if pending.is_creating || !pending.held_messages.is_empty() || pending.held_append.is_some())
+        matches!(self, Self::Pending(pending) if pending.is_creating || !pending.held_messages.is_empty()
+            || pending.held_append.is_some())
     }
 
-    /// Holds back the responses to an append until the conversations exist. Returns false if they exist, if queries are outstanding, or if an
-    /// append has waited already.
+    /// Holds back the responses to an append until the conversations exist. Returns false if they exist, if queries are
+    /// outstanding, or if an append has waited already.
     pub(super) fn hold_responses(&mut self, appended: &pb::ChannelAppended) -> bool {
         let Self::Pending(pending) = self else { return false };
-        let first_new = appended.message_seqs.iter().zip(&appended.duplicates).find(|(seq, duplicate)| **seq != 0 && !**duplicate);
-        let Some((first_seq, _)) = first_new.filter(|_| pending.pending_queries == 0 && !pending.has_held_append) else { return false };
+        let first_new =
+            appended.message_seqs.iter().zip(&appended.duplicates).find(|(seq, duplicate)| **seq != 0 && !**duplicate);
+        let Some((first_seq, _)) = first_new.filter(|_| pending.pending_queries == 0 && !pending.has_held_append)
+        else {
+            return false;
+        };
         pending.read_seq = seq_to_u32(first_seq.saturating_sub(1));
         pending.held_append = Some(appended.clone());
         pending.has_held_append = true;
         true
     }
 
-    /// Holds back the cursor for a stored message until the conversations exist. `slot` is its index in `Distribution::in_flight`. Returns false
-    /// if the conversations exist already.
+    /// Holds back the cursor for a stored message until the conversations exist. `slot` is its index in
+    /// `Distribution::in_flight`. Returns false if the conversations exist already.
     pub(super) fn hold_cursor(&mut self, seq: u64, slot: usize) -> bool {
         let Self::Pending(pending) = self else { return false };
         let read_seq = seq_to_u32(seq.saturating_sub(1));
@@ -131,7 +137,8 @@ impl ChannelWorker {
             channel.conversations = ConversationState::Exist(versions);
             return;
         }
-        let channel_ref = pb::ChannelRef { id: base_id(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
+        let channel_ref =
+            pb::ChannelRef { id: base_id(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
         for uid in &uids {
             let key = pb::ConversationKey { uid: (*uid).to_owned(), channel: Some(channel_ref.clone()) };
             let query = pb::Query { of: Some(pb::query::Of::Conversation(key)) };
@@ -145,7 +152,8 @@ impl ChannelWorker {
         }));
     }
 
-    /// Creates missing conversations as soon as a message waits for them. If none are missing, lets the messages continue.
+    /// Creates missing conversations as soon as a message waits for them. If none are missing, lets the messages
+    /// continue.
     pub(super) fn queue_conversations(&mut self, index: usize, now: Now, output: &mut impl Output) {
         let Some(channel) = self.channels.get_mut(index) else { return };
         let ConversationState::Pending(pending) = &mut channel.conversations else { return };
@@ -158,7 +166,9 @@ impl ChannelWorker {
             pending.is_creating = true;
             let (key, read_seq) = (&channel.key, pending.read_seq);
             let to_command = |uid: &str| rules::first_message_command(uid, &key.id, key.kind, read_seq);
-            self.conversation_requests.queued.push_back((index, pending.missing_uids.iter().map(|uid| to_command(uid)).collect()));
+            self.conversation_requests
+                .queued
+                .push_back((index, pending.missing_uids.iter().map(|uid| to_command(uid)).collect()));
         }
     }
 
@@ -171,8 +181,8 @@ impl ChannelWorker {
         }
     }
 
-    /// Handles the result of a request. If `created` is false, the next tick retries, and the responses of all waiting channels are sent although their
-    /// conversations do not exist yet.
+    /// Handles the result of a request. If `created` is false, the next tick retries, and the responses of all waiting
+    /// channels are sent although their conversations do not exist yet.
     pub fn on_conversations_created(&mut self, request_id: usize, created: bool, now: Now, output: &mut impl Output) {
         for index in self.conversation_requests.in_flight.try_remove(request_id).unwrap_or_default() {
             self.finish_conversations(index, created, now, output);
@@ -206,7 +216,9 @@ impl ChannelWorker {
     /// Retries conversations that could not be created.
     pub(super) fn retry_conversations(&mut self) {
         for index in std::mem::take(&mut self.conversation_retries) {
-            if let Some(ConversationState::Pending(pending)) = self.channels.mark_dirty(index).map(|channel| &mut channel.conversations) {
+            if let Some(ConversationState::Pending(pending)) =
+                self.channels.mark_dirty(index).map(|channel| &mut channel.conversations)
+            {
                 pending.is_creating = false;
             }
         }
@@ -218,7 +230,9 @@ pub(super) fn apply_response(channel: &mut Channel, uid: &str, response: Option<
     let required_kinds = i32::from(rules::kinds_for_log(&channel.key.id));
     let ConversationState::Pending(pending) = &mut channel.conversations else { return };
     pending.pending_queries = pending.pending_queries.saturating_sub(1);
-    if response.is_some_and(|response| response.conversation.as_ref().is_none_or(|existing| existing.kinds & required_kinds == 0)) {
+    if response.is_some_and(|response| {
+        response.conversation.as_ref().is_none_or(|existing| existing.kinds & required_kinds == 0)
+    }) {
         pending.missing_uids.push(uid.into());
     }
 }

@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 
 /// Dispatch cursor of a bucket. Everything up to [`CursorTracker::cursor`] is distributed and settled.
 ///
-/// The *floor* of an append is the highest index that was known when the append was sent. The append may get any index above its floor, so the cursor
-/// waits at the floor until the reply arrives. INVARIANT: the cursor never decreases within one generation.
+/// The *floor* of an append is the highest index that was known when the append was sent. The append may get any index
+/// above its floor, so the cursor waits at the floor until the reply arrives. INVARIANT: the cursor never decreases
+/// within one generation.
 ///
-/// When a bucket is activated again, after a fence or a failed attempt, a new *generation* of the cursor begins. The journal is then read again from
-/// the stored cursor, so messages that were in flight are delivered twice. The new generation ignores settlements of the first deliveries.
+/// When a bucket is activated again, after a fence or a failed attempt, a new *generation* of the cursor begins. The
+/// journal is then read again from the stored cursor, so messages that were in flight are delivered twice. The new
+/// generation ignores settlements of the first deliveries.
 #[derive(Debug, Default, Clone)]
 pub struct CursorTracker {
     /// Highest known journal index of this bucket.
@@ -25,7 +27,12 @@ pub struct CursorTracker {
 impl CursorTracker {
     /// Begins a new generation at `index`, the stored cursor. The journal is read again from there.
     pub fn restart(&mut self, index: u64) {
-        *self = Self { max_index: index, saved_up_to: index, generation: self.generation.wrapping_add(1), ..Self::default() };
+        *self = Self {
+            max_index: index,
+            saved_up_to: index,
+            generation: self.generation.wrapping_add(1),
+            ..Self::default()
+        };
     }
 
     /// Number of the current generation, for [`CursorTracker::settle_message`].
@@ -39,7 +46,8 @@ impl CursorTracker {
         self.max_index
     }
 
-    /// Ends an append whose index is known, or which was certainly not stored. Call [`CursorTracker::add_messages`] first.
+    /// Ends an append whose index is known, or which was certainly not stored. Call [`CursorTracker::add_messages`]
+    /// first.
     pub fn end_append(&mut self, floor: u64) {
         if let Some(count) = self.append_floors.get_mut(&floor) {
             *count -= 1;
@@ -57,7 +65,8 @@ impl CursorTracker {
         }
     }
 
-    /// Records that one message of an entry is distributed and settled. `generation` is the generation in which the entry was opened.
+    /// Records that one message of an entry is distributed and settled. `generation` is the generation in which the
+    /// entry was opened.
     pub fn settle_message(&mut self, index: u64, generation: u32) {
         if generation != self.generation {
             return;
@@ -82,8 +91,8 @@ impl CursorTracker {
         self.unsettled.is_empty() && self.append_floors.is_empty()
     }
 
-    /// Advances the cursor of an idle bucket to `index`, the latest index of its group. This is safe, because an idle bucket has no unsettled
-    /// entries.
+    /// Advances the cursor of an idle bucket to `index`, the latest index of its group. This is safe, because an idle
+    /// bucket has no unsettled entries.
     pub fn catch_up(&mut self, index: u64) {
         if self.is_idle() {
             self.max_index = self.max_index.max(index);
@@ -162,11 +171,14 @@ mod tests {
     }
 
     proptest! {
-        /// Appends get their indexes and settle in any order. The cursor never decreases, and never passes an unsettled message.
+        /// Appends get their indexes and settle in any order. The cursor never decreases, and never passes an unsettled
+        /// message.
         #[test]
-        fn never_passes_unsettled_message(steps in proptest::collection::vec((0_u8..4, any::<prop::sample::Index>()), 1..200)) {
+        fn never_passes_unsettled_message(steps in proptest::collection::vec((0_u8..4, any::<prop::sample::Index>()),
+            1..200)) {
             let mut tracker = CursorTracker::default();
-            let (mut log_index, mut in_flight, mut delivering): (u64, Vec<(u64, u64)>, Vec<u64>) = (0, Vec::new(), Vec::new());
+            let (mut log_index, mut in_flight, mut delivering): (u64, Vec<(u64, u64)>, Vec<u64>) =
+                (0, Vec::new(), Vec::new());
             let mut last_cursor = 0;
             for (action, pick) in steps {
                 match action {
@@ -182,10 +194,12 @@ mod tests {
                         tracker.end_append(floor);
                         delivering.push(index);
                     }
-                    2 if !delivering.is_empty() => tracker.settle_message(delivering.swap_remove(pick.index(delivering.len())), 0),
+                    2 if !delivering.is_empty() =>
+                        tracker.settle_message(delivering.swap_remove(pick.index(delivering.len())), 0),
                     _ => tracker.catch_up(log_index),
                 }
-                let unsettled = in_flight.iter().map(|(_, entry_index)| *entry_index).chain(delivering.iter().copied()).min();
+                let unsettled = in_flight.iter().map(|(_, entry_index)| *entry_index).chain(delivering.iter().copied())
+                    .min();
                 prop_assert!(unsettled.is_none_or(|entry_index| tracker.cursor() < entry_index));
                 prop_assert!(tracker.cursor() >= last_cursor);
                 last_cursor = tracker.cursor();

@@ -1,5 +1,5 @@
-//! Distributes messages in order, with one queue per channel. A message is sent to the push workers in Deliver items, each with up to a thousand
-//! receivers.
+//! Distributes messages in order, with one queue per channel. A message is sent to the push workers in Deliver items,
+//! each with up to a thousand receivers.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -32,7 +32,8 @@ struct InFlightMessage {
     cursor_generation: u32,
     /// Delivers that are not settled, plus one while they are being sent.
     unsettled: u32,
-    /// Number of open Delivers whose push worker is permanently gone. They wait until their receivers have an owner again.
+    /// Number of open Delivers whose push worker is permanently gone. They wait until their receivers have an owner
+    /// again.
     lost: u32,
     /// Response to an unstored message, sent when all Delivers are settled.
     deferred_ack: Option<(DeferredAck, ConnId)>,
@@ -62,12 +63,16 @@ pub struct Distribution {
 }
 
 impl Distribution {
-    /// Applies the push workers of a node table. Returns the channels that can continue because owners of receivers have changed.
+    /// Applies the push workers of a node table. Returns the channels that can continue because owners of receivers
+    /// have changed.
     pub(super) fn on_table(&mut self, table: &Table) -> VecDeque<usize> {
         let push = Daemon::Worker(Pool::Push);
         self.receivers_moving = table.is_moving(push);
-        self.missing_workers =
-            table.owners(push).filter_map(|[owner, _]| owner).filter(|owner| table.row(push, *owner).is_none()).collect();
+        self.missing_workers = table
+            .owners(push)
+            .filter_map(|[owner, _]| owner)
+            .filter(|owner| table.row(push, *owner).is_none())
+            .collect();
         if self.owners.update(table) { std::mem::take(&mut self.blocked) } else { VecDeque::new() }
     }
 
@@ -82,13 +87,18 @@ impl Distribution {
 
     /// Sizes for metrics; `channel_count` is the number of channels in memory.
     pub(super) fn sizes(&self, channel_count: usize) -> Sizes {
-        Sizes { channels: channel_count, delivering: self.in_flight.len(), undistributed_bytes: self.undistributed_bytes }
+        Sizes {
+            channels: channel_count,
+            delivering: self.in_flight.len(),
+            undistributed_bytes: self.undistributed_bytes,
+        }
     }
 
-    /// True while Delivers in flight block a move of receivers to other push workers. `unsettled` is the number of Delivers that no push worker has
-    /// settled. Returned Delivers do not count, because they wait for the move itself.
+    /// True while Delivers in flight block a move of receivers to other push workers. `unsettled` is the number of
+    /// Delivers that no push worker has settled. Returned Delivers do not count, because they wait for the move itself.
     pub(super) fn blocks_receiver_move(&self, unsettled: usize) -> bool {
-        self.receivers_moving && (unsettled > 0 || self.in_flight.iter().any(|(_, message)| message.unsettled > message.lost))
+        self.receivers_moving
+            && (unsettled > 0 || self.in_flight.iter().any(|(_, message)| message.unsettled > message.lost))
     }
 
     /// True when a message of one of these buckets has Delivers in flight.
@@ -99,9 +109,17 @@ impl Distribution {
 
 impl ChannelWorker {
     /// Adds a stored message to the distribution queue of its channel.
-    pub(super) fn enqueue_stored(&mut self, channel_index: usize, incoming: Incoming, seq: u64, timestamp_s: i64, journal_index: u64) {
+    pub(super) fn enqueue_stored(
+        &mut self,
+        channel_index: usize,
+        incoming: Incoming,
+        seq: u64,
+        timestamp_s: i64,
+        journal_index: u64,
+    ) {
         let Incoming { message, conn, sender_channel_id, .. } = incoming;
-        let cursor_generation = self.channels.get(channel_index).map_or(0, |channel| self.buckets.tracker(channel.bucket).generation());
+        let cursor_generation =
+            self.channels.get(channel_index).map_or(0, |channel| self.buckets.tracker(channel.bucket).generation());
         self.enqueue(
             channel_index,
             OutgoingMessage {
@@ -123,7 +141,14 @@ impl ChannelWorker {
         let timestamp_s = now.unix_ms / 1000;
         self.enqueue(
             channel_index,
-            OutgoingMessage { timestamp_s, sender_conn: conn, sender_channel_id, receivers, deferred_ack, ..OutgoingMessage::new(message) },
+            OutgoingMessage {
+                timestamp_s,
+                sender_conn: conn,
+                sender_channel_id,
+                receivers,
+                deferred_ack,
+                ..OutgoingMessage::new(message)
+            },
         );
     }
 
@@ -134,8 +159,8 @@ impl ChannelWorker {
         }
     }
 
-    /// Distributes the messages of a journal entry again, because their Delivers were not settled before this worker took the bucket over. For
-    /// messages that come from a backup, only missing conversations are created.
+    /// Distributes the messages of a journal entry again, because their Delivers were not settled before this worker
+    /// took the bucket over. For messages that come from a backup, only missing conversations are created.
     pub fn replay(&mut self, entry: &pb::JournalEntry, now: Now) {
         let Some(channel_ref) = &entry.channel else { return };
         let kind = wk_types::ChannelType(u8::try_from(channel_ref.r#type).unwrap_or(0));
@@ -157,7 +182,8 @@ impl ChannelWorker {
         for ((row, sender_conn), sender_channel_id) in rows.into_iter().zip(senders).zip(sender_channel_ids) {
             let (message, sender_channel_id) = (encode_message(&row.message), sender_channel_id.into());
             let (seq, timestamp_s) = (row.message_seq, row.timestamp_s);
-            // A message that was delivered before the backup gets no receivers. It is still queued, because its conversations may be missing.
+            // A message that was delivered before the backup gets no receivers. It is still queued, because its
+            // conversations may be missing.
             let receivers = entry.delivered.then(Box::default);
             let outgoing = OutgoingMessage {
                 seq,
@@ -188,7 +214,10 @@ impl ChannelWorker {
                 self.distribution.blocked.push_back(index);
                 return;
             }
-            let Some(tag) = next_receivers(index, channel, &self.distribution.owners, &mut self.counts, now, output) else { return };
+            let Some(tag) = next_receivers(index, channel, &self.distribution.owners, &mut self.counts, now, output)
+            else {
+                return;
+            };
             let Some(outgoing) = channel.outgoing.pop_front() else { return };
             let bytes = &mut self.distribution.undistributed_bytes;
             *bytes = bytes.saturating_sub(outgoing.message.len());
@@ -253,7 +282,13 @@ impl ChannelWorker {
                     message,
                     receivers: Receivers::new(part.count, &part.bytes),
                 };
-                output.send_deliver(part.worker, bucket, &deliver, keep, DELIVER_TOKEN_BIT | u64::try_from(slot).unwrap_or(0));
+                output.send_deliver(
+                    part.worker,
+                    bucket,
+                    &deliver,
+                    keep,
+                    DELIVER_TOKEN_BIT | u64::try_from(slot).unwrap_or(0),
+                );
                 self.counts.delivers += 1;
                 if let Some(slot) = self.distribution.in_flight.get_mut(slot) {
                     slot.unsettled += 1;
@@ -273,16 +308,19 @@ impl ChannelWorker {
         (token & DELIVER_TOKEN_BIT != 0).then(|| usize::try_from(token & !DELIVER_TOKEN_BIT).ok()).flatten()
     }
 
-    /// Keeps a Deliver whose push worker or node is permanently gone. The Deliver is sent again to the next owners of its receivers.
+    /// Keeps a Deliver whose push worker or node is permanently gone. The Deliver is sent again to the next owners of
+    /// its receivers.
     pub fn on_deliver_lost(&mut self, lost_item: LostItem) {
-        if let Some(message) = Self::token_to_slot(lost_item.token).and_then(|slot| self.distribution.in_flight.get_mut(slot)) {
+        if let Some(message) =
+            Self::token_to_slot(lost_item.token).and_then(|slot| self.distribution.in_flight.get_mut(slot))
+        {
             message.lost += 1;
             self.distribution.lost_delivers.push(lost_item);
         }
     }
 
-    /// Sends returned Delivers again, before anything newer, as soon as all their receivers have an owner. After a cancelled move, this owner can be
-    /// the same slot as before.
+    /// Sends returned Delivers again, before anything newer, as soon as all their receivers have an owner. After a
+    /// cancelled move, this owner can be the same slot as before.
     fn resend_lost_delivers(&mut self, output: &mut impl Output) {
         let Distribution { missing_workers, receivers_moving, lost_delivers, .. } = &self.distribution;
         if lost_delivers.is_empty()
@@ -316,8 +354,8 @@ impl ChannelWorker {
         }
     }
 
-    /// Records that one Deliver of this message is settled. After the last one, the cursor may pass the message, and an unstored message is
-    /// answered.
+    /// Records that one Deliver of this message is settled. After the last one, the cursor may pass the message, and an
+    /// unstored message is answered.
     pub fn on_deliver_settled(&mut self, slot: usize, output: &mut impl Output) {
         let Some(message) = self.distribution.in_flight.get_mut(slot) else { return };
         message.unsettled = message.unsettled.saturating_sub(1);
@@ -356,15 +394,19 @@ impl ChannelWorker {
 fn send_event(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Output) {
     let Ok(event) = item::EventOut::decode(body) else { return };
     for part in &tag.parts {
-        output.send_event(part.worker, bucket, &item::EventOut { receivers: Receivers::new(part.count, &part.bytes), ..event });
+        output.send_event(
+            part.worker,
+            bucket,
+            &item::EventOut { receivers: Receivers::new(part.count, &part.bytes), ..event },
+        );
     }
 }
 
 /// Sends the notice of an edited message to the push workers, like an event.
 fn send_edit_notice(bucket: Bucket, body: &[u8], tag: &Tag, output: &mut impl Output) {
     let Ok(notice) = item::EditNotice::decode(body) else { return };
-    // Clients that show this message in their list of conversations read the list again. In a large channel, this would cause thousands of reads at
-    // once, so the notice leaves out the message id.
+    // Clients that show this message in their list of conversations read the list again. In a large channel, this would
+    // cause thousands of reads at once, so the notice leaves out the message id.
     let message_id = if tag.uid_count > EDIT_NOTICE_ID_MEMBERS_MAX { 0 } else { notice.message_id };
     for part in &tag.parts {
         output.send_edit_notice(
@@ -389,7 +431,8 @@ fn cached_tag(channel: &mut Channel, owners: &PushOwners) -> Option<Arc<Tag>> {
     Some(Arc::clone(tag))
 }
 
-/// Receivers of the first message in the queue: its explicit receivers, or else those of the channel. `None` while they are being read.
+/// Receivers of the first message in the queue: its explicit receivers, or else those of the channel. `None` while they
+/// are being read.
 fn next_receivers(
     index: usize,
     channel: &mut Channel,
@@ -419,8 +462,10 @@ fn next_receivers(
             Some(tag)
         }
         Recipients::Members(_) => {
-            (channel.tag, channel.member_delta) = (TagState::Loading(channel.permissions.epoch), MemberDelta::default());
-            let channel_ref = pb::ChannelRef { id: base_id(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
+            (channel.tag, channel.member_delta) =
+                (TagState::Loading(channel.permissions.epoch), MemberDelta::default());
+            let channel_ref =
+                pb::ChannelRef { id: base_id(&channel.key.id).to_owned(), r#type: u32::from(channel.key.kind.0) };
             let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref) };
             output.load_members(index, channel.permissions.epoch, list);
             None

@@ -1,7 +1,8 @@
 //! Decisions of the channel pool: no I/O, no clocks. Resulting actions go to an [`Output`].
 //!
-//! In each round of the event loop, new messages are first queued in their channels. Then [`ChannelWorker::flush`] processes every channel that changed.
-//! It checks permissions (missing data is queried in one lookup), sends one append request for all channels that are ready, and distributes messages.
+//! In each round of the event loop, new messages are first queued in their channels. Then [`ChannelWorker::flush`]
+//! processes every channel that changed. It checks permissions (missing data is queried in one lookup), sends one
+//! append request for all channels that are ready, and distributes messages.
 
 use bytes::Bytes;
 use hashbrown::HashSet;
@@ -41,8 +42,8 @@ pub trait Output {
     fn settle(&mut self, origin: Origin);
     /// Settles an item that cannot be read. Its sender must not take it for a success.
     fn fail(&mut self, origin: Origin);
-    /// Sends a response to the gateway of the connection. Without a connection, it goes to the api that sent the message. Item `origin` is settled
-    /// with it. `code`: error of the cluster, for the api.
+    /// Sends a response to the gateway of the connection. Without a connection, it goes to the api that sent the
+    /// message. Item `origin` is settled with it. `code`: error of the cluster, for the api.
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, origin: Origin);
     /// Sends a Deliver to a push worker. `token` is returned when the Deliver has reached the state that `keep` names.
     fn send_deliver(&mut self, target: ProcessAddr, bucket: Bucket, item: &item::Deliver<'_>, keep: Keep, token: u64);
@@ -64,7 +65,8 @@ pub trait Output {
     fn create_conversations(&mut self, request_id: usize, changes: Vec<pb::Command>);
     /// Sends one append request. The reply comes back with the id `request_id`.
     fn send_append(&mut self, request_id: usize, channel_count: u32, batches: Bytes);
-    /// Activates gained buckets: loads their cursors and reads their journals. Afterwards, [`ChannelWorker::open_buckets`] is called with the same `activation_id`.
+    /// Activates gained buckets: loads their cursors and reads their journals. Afterwards,
+    /// [`ChannelWorker::open_buckets`] is called with the same `activation_id`.
     fn activate(&mut self, activation_id: u64, buckets: Vec<u16>);
     /// True when the push workers cannot take more at the moment.
     fn is_congested(&self) -> bool;
@@ -208,8 +210,8 @@ impl ChannelWorker {
         self.distribution.sizes(self.channels.iter().len())
     }
 
-    /// Handles the first contact with a new incarnation of a sender. A user worker that has restarted may have lost notices about changed rules of
-    /// users, so cached permission data about users becomes stale.
+    /// Handles the first contact with a new incarnation of a sender. A user worker that has restarted may have lost
+    /// notices about changed rules of users, so cached permission data about users becomes stale.
     pub fn on_new_sender(&mut self, sender: Sender) {
         if sender.daemon == Daemon::Worker(Pool::User) {
             self.versions.bump_all();
@@ -233,8 +235,12 @@ impl ChannelWorker {
             },
             Kind::Pulled | Kind::Verdict | Kind::SendHook => {
                 let decoded = match delivery.kind {
-                    Kind::Pulled => item::PullResponse::decode(&delivery.body).map(|item| self.on_pulled(&item, now, output)),
-                    Kind::Verdict => item::Verdict::decode(&delivery.body).map(|item| self.on_hook_response(&item, output)),
+                    Kind::Pulled => {
+                        item::PullResponse::decode(&delivery.body).map(|item| self.on_pulled(&item, now, output))
+                    }
+                    Kind::Verdict => {
+                        item::Verdict::decode(&delivery.body).map(|item| self.on_hook_response(&item, output))
+                    }
                     _ => item::SendHook::decode(&delivery.body).map(|item| self.set_plugins_enabled(item.enabled)),
                 };
                 self.counts.malformed += u64::from(decoded.is_err());
@@ -255,8 +261,8 @@ impl ChannelWorker {
         }
     }
 
-    /// Sets whether the messages of streams get their whole text at the end. If so, clients without support for EVENTs get such a message only when
-    /// its text is complete.
+    /// Sets whether the messages of streams get their whole text at the end. If so, clients without support for EVENTs
+    /// get such a message only when its text is complete.
     pub fn set_completes_streams(&mut self, enabled: bool) {
         self.completes_streams = enabled;
     }
@@ -313,11 +319,16 @@ impl ChannelWorker {
             return;
         }
         if self.creates_conversations
-            && self.channels.get(index).is_some_and(|channel| channel.incoming.iter().any(|message| !message.no_persist()))
+            && self
+                .channels
+                .get(index)
+                .is_some_and(|channel| channel.incoming.iter().any(|message| !message.no_persist()))
         {
             self.query_conversations(index);
         }
-        while let Some(origin) = self.channels.get(index).and_then(|channel| channel.incoming.front()).map(|front| front.origin) {
+        while let Some(origin) =
+            self.channels.get(index).and_then(|channel| channel.incoming.front()).map(|front| front.origin)
+        {
             output.begin_item(origin);
             let Some(verdict) = self.next_verdict(index, now) else { break };
             let Some(channel) = self.channels.get_mut(index) else { break };
@@ -346,7 +357,8 @@ impl ChannelWorker {
         self.retry_appends(now, output);
         if stalled || self.system_uids.is_none() {
             // Refuse messages whose deadline has passed while they waited for a lookup.
-            self.channels.mark_dirty_where(|channel| channel.incoming.front().is_some_and(|first| Self::is_expired(first, now)));
+            self.channels
+                .mark_dirty_where(|channel| channel.incoming.front().is_some_and(|first| Self::is_expired(first, now)));
         }
         self.unblock_all(now, output);
         self.channels.sweep(&self.rules, now);

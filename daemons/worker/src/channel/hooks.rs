@@ -1,8 +1,9 @@
 //! Hooks that are asked before a message is stored or passed on: first the backend, then plugins.
 //!
-//! Hooks are asked after the checks for duplicates and permission. The message waits at the front of its channel's queue, so messages stay in order.
-//! Hooks are asked about the messages behind it at the same time, so that waiting times do not add up. A repeated message causes no new request to
-//! the hook: it uses the response for the first attempt. Without a hook, a message costs one branch on [`Hooks::is_enabled`].
+//! Hooks are asked after the checks for duplicates and permission. The message waits at the front of its channel's
+//! queue, so messages stay in order. Hooks are asked about the messages behind it at the same time, so that waiting
+//! times do not add up. A repeated message causes no new request to the hook: it uses the response for the first
+//! attempt. Without a hook, a message costs one branch on [`Hooks::is_enabled`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -105,7 +106,8 @@ impl Hooks {
 
     /// First hook, from `hook` on, that wants messages of this channel type. Plugins see only messages of clients.
     fn next_hook(&self, hook: Hook, kind: ChannelType, conn: ConnId) -> Option<Hook> {
-        let covers_type = |config: &BeforeSendConfig| config.channel_types.is_empty() || config.channel_types.contains(&kind.0);
+        let covers_type =
+            |config: &BeforeSendConfig| config.channel_types.is_empty() || config.channel_types.contains(&kind.0);
         match hook {
             Hook::Backend if self.backend.as_ref().is_some_and(covers_type) => Some(Hook::Backend),
             _ => (self.plugins_enabled && !conn.is_none()).then_some(Hook::Plugins),
@@ -114,7 +116,9 @@ impl Hooks {
 
     fn progress(&self, incoming: &Incoming, kind: ChannelType) -> HookProgress {
         match incoming.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress) {
-            HookProgress::Next(hook) => self.next_hook(hook, kind, incoming.conn).map_or(HookProgress::Allowed, HookProgress::Next),
+            HookProgress::Next(hook) => {
+                self.next_hook(hook, kind, incoming.conn).map_or(HookProgress::Allowed, HookProgress::Next)
+            }
             progress => progress,
         }
     }
@@ -129,7 +133,9 @@ impl Hooks {
     /// Response that is assumed when a hook gives none.
     fn default_response(&self, hook: Hook) -> HookDecision<'static> {
         match hook {
-            Hook::Backend if self.backend.as_ref().is_some_and(|backend| backend.allow_on_timeout) => HookDecision::Allow,
+            Hook::Backend if self.backend.as_ref().is_some_and(|backend| backend.allow_on_timeout) => {
+                HookDecision::Allow
+            }
             _ => HookDecision::Refuse(Reason::SYSTEM_ERROR),
         }
     }
@@ -142,7 +148,11 @@ impl Incoming {
 
     /// State of the hooks for this message. Created here if a hook was added while the message waited.
     fn hook_state_mut(&mut self) -> &mut HookState {
-        let payload_hash = if self.hook_state.is_none() { self.message().map_or(0, |message| hash_payload(message.payload)) } else { 0 };
+        let payload_hash = if self.hook_state.is_none() {
+            self.message().map_or(0, |message| hash_payload(message.payload))
+        } else {
+            0
+        };
         self.hook_state.get_or_insert_with(|| {
             Box::new(HookState { progress: HookProgress::Next(Hook::Backend), payload_hash, device: Box::default() })
         })
@@ -161,11 +171,13 @@ impl Incoming {
     /// True when `candidate` repeats this message.
     fn is_duplicated_by(&self, candidate: &Self) -> bool {
         let hash_of = |incoming: &Self| incoming.hook_state.as_ref().map(|state| state.payload_hash);
-        if hash_of(self).is_none() || hash_of(self) != hash_of(candidate) || self.no_persist() || candidate.no_persist() {
+        if hash_of(self).is_none() || hash_of(self) != hash_of(candidate) || self.no_persist() || candidate.no_persist()
+        {
             return false;
         }
         let (Some(first), Some(second)) = (self.message(), candidate.message()) else { return false };
-        !first.client_msg_no.is_empty() && (first.from_uid, first.client_msg_no) == (second.from_uid, second.client_msg_no)
+        !first.client_msg_no.is_empty()
+            && (first.from_uid, first.client_msg_no) == (second.from_uid, second.client_msg_no)
     }
 }
 
@@ -179,7 +191,8 @@ enum EarlierAttempt {
 
 fn find_earlier_attempt(channel: &Channel, position: usize) -> EarlierAttempt {
     let Some(candidate) = channel.incoming.get(position) else { return EarlierAttempt::None };
-    let payload = |first: &Incoming| first.message().map_or_else(Bytes::new, |message| first.message.slice_ref(message.payload));
+    let payload =
+        |first: &Incoming| first.message().map_or_else(Bytes::new, |message| first.message.slice_ref(message.payload));
     let waiting = channel.incoming.iter().take(position).find(|first| first.is_duplicated_by(candidate));
     if let Some(first) = waiting {
         let progress = first.hook_state.as_ref().map_or(HookProgress::Next(Hook::Backend), |state| state.progress);
@@ -201,8 +214,9 @@ impl ChannelWorker {
         self.channels.mark_dirty_where(|channel| !channel.incoming.is_empty());
     }
 
-    /// Records whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host was already running when this worker
-    /// started, messages wait until the host reports its plugins. Otherwise they could bypass a plugin.
+    /// Records whether a plugin host runs. Without one, messages pass, unless plugins are required. If a host was
+    /// already running when this worker started, messages wait until the host reports its plugins. Otherwise they could
+    /// bypass a plugin.
     pub fn set_plugin_host_running(&mut self, is_running: bool, now: Now) {
         self.hooks.plugin_host.on_table(is_running, now);
         if self.hooks.plugin_host.is_waiting(now) {
@@ -243,11 +257,13 @@ impl ChannelWorker {
         }
     }
 
-    /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. A hook may send such a message before it responds, and
-    /// would otherwise deadlock. The overtaking messages stay in order among themselves.
+    /// Lets messages of backends and plugins overtake messages of clients that wait for a hook. A hook may send such a
+    /// message before it responds, and would otherwise deadlock. The overtaking messages stay in order among
+    /// themselves.
     pub(super) fn let_api_messages_overtake(&mut self, index: usize) {
         let Some(channel) = self.channels.get(index) else { return };
-        let is_waiting = |front: &Incoming| matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_));
+        let is_waiting =
+            |front: &Incoming| matches!(self.hooks.progress(front, channel.key.kind), HookProgress::Pending(_));
         if !channel.incoming.front().is_some_and(is_waiting) {
             return;
         }
@@ -261,8 +277,12 @@ impl ChannelWorker {
     /// Queue position and verdict of the first message from a backend or plugin; `None` if it cannot be decided yet.
     fn first_api_message(&self, index: usize) -> Option<(usize, Verdict)> {
         let channel = self.channels.get(index)?;
-        let (position, first) =
-            channel.incoming.iter().take(OVERTAKE_DEPTH_MAX).enumerate().find(|(_, incoming)| incoming.conn.is_none())?;
+        let (position, first) = channel
+            .incoming
+            .iter()
+            .take(OVERTAKE_DEPTH_MAX)
+            .enumerate()
+            .find(|(_, incoming)| incoming.conn.is_none())?;
         let is_new = !first.lookup_failed && matches!(first.dedup, DedupState::NotNeeded | DedupState::NotStored);
         if !is_new || self.check_permission(channel, first) != Some(Ok(Reason::SUCCESS)) {
             return None;
@@ -326,18 +346,30 @@ impl ChannelWorker {
     pub(super) fn send_hook_requests(&mut self, now: Now, output: &mut impl Output) {
         for (request_id, index, hook) in std::mem::take(&mut self.hooks.new) {
             let Some(channel) = self.channels.get(index) else { continue };
-            let Some(incoming) = channel.incoming.iter().find(|incoming| incoming.is_waiting_for(request_id)) else { continue };
+            let Some(incoming) = channel.incoming.iter().find(|incoming| incoming.is_waiting_for(request_id)) else {
+                continue;
+            };
             let Some(message) = incoming.message() else { continue };
             let deadline_ms = now.mono_ms.saturating_add(self.hooks.timeout_ms(hook));
-            let device = incoming.hook_state.as_ref().and_then(|state| Device::decode(&state.device).ok()).unwrap_or_default();
-            let channel_id = external_id(channel.key.kind, &channel.key.id, &incoming.sender_channel_id, message.from_uid);
-            let request =
-                HookRequest { request_id, deadline_ms, conn: incoming.conn, device, channel_type: channel.key.kind, channel_id, message };
+            let device =
+                incoming.hook_state.as_ref().and_then(|state| Device::decode(&state.device).ok()).unwrap_or_default();
+            let channel_id =
+                external_id(channel.key.kind, &channel.key.id, &incoming.sender_channel_id, message.from_uid);
+            let request = HookRequest {
+                request_id,
+                deadline_ms,
+                conn: incoming.conn,
+                device,
+                channel_type: channel.key.kind,
+                channel_id,
+                message,
+            };
             let ticket = output.send_hook_request(hook, &request);
             self.counts.hook_requests += 1;
-            self.hooks
-                .in_flight
-                .insert(request_id, PendingRequest { channel_index: index, hook, sent_ms: now.mono_ms, deadline_ms, ticket });
+            self.hooks.in_flight.insert(
+                request_id,
+                PendingRequest { channel_index: index, hook, sent_ms: now.mono_ms, deadline_ms, ticket },
+            );
         }
     }
 
@@ -366,7 +398,9 @@ impl ChannelWorker {
                     next
                 }
                 // A message that is not sent must not look like success.
-                HookDecision::ReplacePayload(_) | HookDecision::Refuse(Reason::SUCCESS) => HookProgress::Refused(Reason::SYSTEM_ERROR),
+                HookDecision::ReplacePayload(_) | HookDecision::Refuse(Reason::SUCCESS) => {
+                    HookProgress::Refused(Reason::SYSTEM_ERROR)
+                }
                 HookDecision::Refuse(reason) => HookProgress::Refused(reason),
             };
             incoming.hook_state_mut().progress = progress;
@@ -377,14 +411,21 @@ impl ChannelWorker {
     /// (`Hooks::default_response`).
     pub(super) fn expire_hook_requests(&mut self, now: Now, output: &mut impl Output) {
         if matches!(self.hooks.plugin_host, PluginHostState::Waiting(_)) && !self.hooks.plugin_host.is_waiting(now) {
-            tracing::warn!("the plugin host has not reported its plugins: until it does, messages bypass optional plugins");
+            tracing::warn!(
+                "the plugin host has not reported its plugins: until it does, messages bypass optional plugins"
+            );
             self.set_plugins_enabled(false);
         }
         let is_expired = |request: &PendingRequest| {
             request.deadline_ms <= now.mono_ms || self.is_overdue_for_move(request.channel_index, request.sent_ms, now)
         };
-        let expired: Vec<u64> =
-            self.hooks.in_flight.iter().filter(|(_, request)| is_expired(request)).map(|(request_id, _)| *request_id).collect();
+        let expired: Vec<u64> = self
+            .hooks
+            .in_flight
+            .iter()
+            .filter(|(_, request)| is_expired(request))
+            .map(|(request_id, _)| *request_id)
+            .collect();
         for request_id in expired {
             let Some(request) = self.hooks.in_flight.remove(&request_id) else { continue };
             self.counts.hook_timeouts += 1;

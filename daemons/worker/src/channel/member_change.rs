@@ -1,4 +1,5 @@
-//! Handles changes of a channel's rows and lists: drops the cached data for permission checks, and updates the receivers.
+//! Handles changes of a channel's rows and lists: drops the cached data for permission checks, and updates the
+//! receivers.
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::List;
@@ -44,8 +45,8 @@ impl MemberChange {
 }
 
 impl ChannelWorker {
-    /// Handles a change of a channel's rows or lists in the cluster. Drops the cached permission data of the channel and of its command channel, and
-    /// updates their receivers.
+    /// Handles a change of a channel's rows or lists in the cluster. Drops the cached permission data of the channel
+    /// and of its command channel, and updates their receivers.
     pub fn invalidate(&mut self, id: &str, kind: ChannelType, change: &MemberChange) {
         let command_id = format!("{id}{CMD_SUFFIX}");
         for id in [id, &command_id] {
@@ -98,10 +99,14 @@ mod tests {
         let clear = Change::Clear(pb::ListKey { list: List::Subscribers.into(), channel: None });
         let classify = |changes: &[Change]| {
             MemberChange::from_commands(
-                &changes.iter().map(|change| pb::Command { change: Some(change.clone()), ..Default::default() }).collect::<Vec<_>>(),
+                &changes
+                    .iter()
+                    .map(|change| pb::Command { change: Some(change.clone()), ..Default::default() })
+                    .collect::<Vec<_>>(),
             )
         };
-        let (joined, left) = (Change::Add(change(List::Subscribers, "a")), Change::Remove(change(List::Subscribers, "b")));
+        let (joined, left) =
+            (Change::Add(change(List::Subscribers, "a")), Change::Remove(change(List::Subscribers, "b")));
         let row = Change::Put(pb::PutRow::default());
         assert_eq!(classify(&[row.clone(), Change::Add(change(List::Deny, "a"))]), MemberChange::Unchanged);
         assert_eq!(classify(&[row, joined.clone()]), MemberChange::Joined(vec!["a".into()]));

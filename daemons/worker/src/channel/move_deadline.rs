@@ -1,8 +1,8 @@
 //! Deadline for hooks and backends while buckets move (`docs/links-and-moves.md` §8).
 //!
-//! All messages of a bucket must be settled before the bucket gets another owner. A message that waits for a hook or for rows of the backend is
-//! not settled. So during a move, a backend has less time to respond than usual. After that time, the message continues as if there were no
-//! response.
+//! All messages of a bucket must be settled before the bucket gets another owner. A message that waits for a hook or
+//! for rows of the backend is not settled. So during a move, a backend has less time to respond than usual. After that
+//! time, the message continues as if there were no response.
 
 use wk_link::routes::BucketSet;
 use wk_rpc::Table;
@@ -23,12 +23,18 @@ pub(super) struct BucketMove {
 }
 
 impl BucketMove {
-    /// True when the move waits for messages of this channel: the channel itself moves, or the sender of one of its messages does. All queued
-    /// messages count, because the sender's message cannot finish before those in front of it.
+    /// True when the move waits for messages of this channel: the channel itself moves, or the sender of one of its
+    /// messages does. All queued messages count, because the sender's message cannot finish before those in front of
+    /// it.
     fn is_waiting_for(&self, channel: &Channel) -> bool {
         let is_moving = |uid: &str| self.user_buckets.contains(Bucket::for_key(uid));
-        let client_messages =
-            || channel.incoming.iter().filter(|incoming| !incoming.conn.is_none()).filter_map(|incoming| incoming.message());
+        let client_messages = || {
+            channel
+                .incoming
+                .iter()
+                .filter(|incoming| !incoming.conn.is_none())
+                .filter_map(|incoming| incoming.message())
+        };
         self.channel_buckets.contains(channel.bucket)
             || !self.user_buckets.is_empty() && client_messages().any(|message| is_moving(message.from_uid))
     }
@@ -40,18 +46,26 @@ impl ChannelWorker {
         let moving_buckets = |pool| BucketSet::from_fn(|bucket| table.is_bucket_moving(Daemon::Worker(pool), bucket));
         let (channel_buckets, user_buckets) = (moving_buckets(Pool::Channel), moving_buckets(Pool::User));
         // All steps of a move share one deadline.
-        let deadline_ms =
-            self.bucket_move.as_ref().map_or(now.mono_ms.saturating_add(MOVE_HOOK_TIMEOUT_MS), |bucket_move| bucket_move.deadline_ms);
-        self.bucket_move =
-            (!channel_buckets.is_empty() || !user_buckets.is_empty()).then_some(BucketMove { channel_buckets, user_buckets, deadline_ms });
+        let deadline_ms = self
+            .bucket_move
+            .as_ref()
+            .map_or(now.mono_ms.saturating_add(MOVE_HOOK_TIMEOUT_MS), |bucket_move| bucket_move.deadline_ms);
+        self.bucket_move = (!channel_buckets.is_empty() || !user_buckets.is_empty()).then_some(BucketMove {
+            channel_buckets,
+            user_buckets,
+            deadline_ms,
+        });
     }
 
-    /// True when a move waits for the response to a request about this channel, and the time for this response has run out.
+    /// True when a move waits for the response to a request about this channel, and the time for this response has run
+    /// out.
     pub(super) fn is_overdue_for_move(&self, channel: usize, sent_ms: u64, now: Now) -> bool {
         let is_overdue = |bucket_move: &&BucketMove| {
             bucket_move.deadline_ms <= now.mono_ms && sent_ms.saturating_add(MOVE_HOOK_TIMEOUT_MIN_MS) <= now.mono_ms
         };
         let bucket_move = self.bucket_move.as_ref().filter(is_overdue);
-        bucket_move.zip(self.channels.get(channel)).is_some_and(|(bucket_move, channel)| bucket_move.is_waiting_for(channel))
+        bucket_move
+            .zip(self.channels.get(channel))
+            .is_some_and(|(bucket_move, channel)| bucket_move.is_waiting_for(channel))
     }
 }

@@ -39,7 +39,10 @@ impl Links {
 
     /// Number of items that receivers have not settled.
     pub fn pending(&self) -> usize {
-        self.gateways.pending_count() + self.push_workers.pending_count() + self.apis.pending_count() + self.plugins.pending()
+        self.gateways.pending_count()
+            + self.push_workers.pending_count()
+            + self.apis.pending_count()
+            + self.plugins.pending()
     }
 
     pub(super) fn encode<'a>(&mut self, item: &impl item::Body<'a>) -> Bytes {
@@ -78,7 +81,8 @@ impl Output for Links {
 
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, code: pb::Code, origin: Origin) {
         trace::record_response(Step::Decided, ack.message_id, ack.reason);
-        let outgoing = |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, keep: Keep::UntilReceived };
+        let outgoing =
+            |body| Outgoing { bucket: Bucket::default(), kind: Kind::Sendack, body, keep: Keep::UntilReceived };
         if conn.is_none() {
             if let Some(api) = self.peers.sender_address(origin) {
                 let body = self.encoder.encode(&item::ApiSendack { ack: *ack, code: Some(code) });
@@ -86,8 +90,9 @@ impl Output for Links {
             }
             return;
         }
-        // A refused message must not be replayed: after a restart, this worker could store it, although the client was told that it was refused. So
-        // send the response first, and then settle the item in a way that rules out a replay.
+        // A refused message must not be replayed: after a restart, this worker could store it, although the client was
+        // told that it was refused. So send the response first, and then settle the item in a way that rules out a
+        // replay.
         let is_refused = ack.reason != Reason::SUCCESS;
         let token = if is_refused { 0 } else { origin.token() };
         self.gateways.push_to_conn(conn, outgoing(self.encoder.encode(ack)), token);
@@ -96,7 +101,14 @@ impl Output for Links {
         }
     }
 
-    fn send_deliver(&mut self, target: ProcessAddr, bucket: Bucket, deliver: &item::Deliver<'_>, keep: Keep, token: u64) {
+    fn send_deliver(
+        &mut self,
+        target: ProcessAddr,
+        bucket: Bucket,
+        deliver: &item::Deliver<'_>,
+        keep: Keep,
+        token: u64,
+    ) {
         trace::record_partial(Step::Distributed, deliver.message.message_id, deliver.receivers.len().into());
         let body = self.encoder.encode(deliver);
         self.push_workers.push_to(target, Outgoing { bucket, kind: Kind::Deliver, body, keep }, token);
@@ -104,22 +116,38 @@ impl Output for Links {
 
     fn send_event(&mut self, target: ProcessAddr, bucket: Bucket, event: &item::EventOut<'_>) {
         let body = self.encoder.encode(event);
-        self.push_workers.push_to(target, Outgoing { bucket, kind: Kind::EventOut, body, keep: Keep::UntilReceived }, 0);
+        self.push_workers.push_to(
+            target,
+            Outgoing { bucket, kind: Kind::EventOut, body, keep: Keep::UntilReceived },
+            0,
+        );
     }
 
     fn send_edit_notice(&mut self, target: ProcessAddr, bucket: Bucket, notice: &item::EditNotice<'_>) {
         let body = self.encoder.encode(notice);
-        self.push_workers.push_to(target, Outgoing { bucket, kind: Kind::EditNotice, body, keep: Keep::UntilReceived }, 0);
+        self.push_workers.push_to(
+            target,
+            Outgoing { bucket, kind: Kind::EditNotice, body, keep: Keep::UntilReceived },
+            0,
+        );
     }
 
     fn send_hook_request(&mut self, hook: Hook, request: &item::HookRequest<'_>) -> Ticket {
         let body = self.encoder.encode(request);
-        self.hook_links(hook).push_to_slot(0, Outgoing { bucket: Bucket::default(), kind: Kind::Ask, body, keep: Keep::UntilSettled }, 0)
+        self.hook_links(hook).push_to_slot(
+            0,
+            Outgoing { bucket: Bucket::default(), kind: Kind::Ask, body, keep: Keep::UntilSettled },
+            0,
+        )
     }
 
     fn send_pull(&mut self, request: &item::PullRequest<'_>) -> Ticket {
         let body = self.encoder.encode(request);
-        self.apis.push_to_slot(0, Outgoing { bucket: Bucket::default(), kind: Kind::Pull, body, keep: Keep::UntilSettled }, 0)
+        self.apis.push_to_slot(
+            0,
+            Outgoing { bucket: Bucket::default(), kind: Kind::Pull, body, keep: Keep::UntilSettled },
+            0,
+        )
     }
 
     fn settle_request(&mut self, hook: Hook, ticket: Ticket) {

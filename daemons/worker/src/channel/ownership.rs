@@ -1,8 +1,9 @@
 //! Ownership of buckets, and whether their messages are processed.
 //!
-//! A bucket is *foreign*, *owned* (being activated, its messages wait) or *open*. It opens at the end of its activation. It closes when another
-//! worker gets it, or when the cluster refuses an append because it knows a newer owner. After such a refusal, the bucket is activated again if
-//! the node table still names this worker. Otherwise its waiting messages are refused. Other buckets are not affected.
+//! A bucket is *foreign*, *owned* (being activated, its messages wait) or *open*. It opens at the end of its
+//! activation. It closes when another worker gets it, or when the cluster refuses an append because it knows a newer
+//! owner. After such a refusal, the bucket is activated again if the node table still names this worker. Otherwise its
+//! waiting messages are refused. Other buckets are not affected.
 
 use wk_proto::cluster::v1::Code;
 use wk_types::{Bucket, Daemon, Pool, ProcessAddr, Reason};
@@ -14,10 +15,11 @@ use crate::origin::Now;
 const CHANNEL: Daemon = Daemon::Worker(Pool::Channel);
 
 impl ChannelWorker {
-    /// Applies a node table. `address` is the address of this worker in the channel pool. Returns true when it gains buckets.
+    /// Applies a node table. `address` is the address of this worker in the channel pool. Returns true when it gains
+    /// buckets.
     pub fn on_table(&mut self, table: &wk_rpc::Table, address: ProcessAddr, output: &mut impl Output) -> bool {
-        // Distribution is paused while receivers move, so that later messages do not overtake those being delivered. Lists of receivers that were
-        // grouped by the former owners are rebuilt on their next use.
+        // Distribution is paused while receivers move, so that later messages do not overtake those being delivered.
+        // Lists of receivers that were grouped by the former owners are rebuilt on their next use.
         for index in self.distribution.on_table(table) {
             self.unblock(index);
         }
@@ -47,9 +49,12 @@ impl ChannelWorker {
     /// Sets the cursors of gained buckets to their stored positions, from which distribution continues.
     pub fn on_cursors_loaded(&mut self, activation_id: u64, group_count: u32, start_indexes: &[(u16, u64)]) {
         self.buckets.restart_cursors(activation_id, group_count, start_indexes);
-        // Appends that the cluster refused because of a newer owner will be sent again, so the new cursor has to wait for them.
+        // Appends that the cluster refused because of a newer owner will be sent again, so the new cursor has to wait
+        // for them.
         for (_, channel) in self.channels.iter_mut() {
-            if let (Some(tracker), Some(append)) = (self.buckets.activating_tracker(channel.bucket, activation_id), &mut channel.append) {
+            if let (Some(tracker), Some(append)) =
+                (self.buckets.activating_tracker(channel.bucket, activation_id), &mut channel.append)
+            {
                 append.cursor_floor = tracker.begin_append();
             }
         }
@@ -74,7 +79,10 @@ impl ChannelWorker {
         if self.buckets.is_owned(bucket) {
             if self.buckets.close(bucket) {
                 let bucket = bucket.index();
-                tracing::error!(bucket, "the cluster has seen a newer owner of a bucket that is ours: it is taken over again");
+                tracing::error!(
+                    bucket,
+                    "the cluster has seen a newer owner of a bucket that is ours: it is taken over again"
+                );
                 self.activate(vec![bucket], output);
             }
             return;
@@ -82,8 +90,11 @@ impl ChannelWorker {
         // Refuse the waiting messages: no other worker will respond to them.
         let append = channel.append.take();
         let cursor_floor = append.as_ref().map(|pending| pending.cursor_floor);
-        let queued: Vec<_> =
-            append.into_iter().flat_map(|pending| pending.entries).chain(std::mem::take(&mut channel.append_queue)).collect();
+        let queued: Vec<_> = append
+            .into_iter()
+            .flat_map(|pending| pending.entries)
+            .chain(std::mem::take(&mut channel.append_queue))
+            .collect();
         if let Some(cursor_floor) = cursor_floor {
             self.release_floor(index, cursor_floor);
         }
@@ -106,9 +117,9 @@ impl ChannelWorker {
         }
     }
 
-    /// True when nothing is left to do for the buckets that move in this step. When receivers move, no Deliver may be in flight (`unsettled_delivers`:
-    /// Delivers that no push worker has settled). When buckets of this worker move, all their messages must be distributed and the cursors
-    /// stored.
+    /// True when nothing is left to do for the buckets that move in this step. When receivers move, no Deliver may be
+    /// in flight (`unsettled_delivers`: Delivers that no push worker has settled). When buckets of this worker move,
+    /// all their messages must be distributed and the cursors stored.
     pub fn can_move_buckets(&self, table: &wk_rpc::Table, unsettled_delivers: usize) -> bool {
         if self.distribution.blocks_receiver_move(unsettled_delivers) {
             return false;
@@ -117,7 +128,8 @@ impl ChannelWorker {
             return true;
         }
         let is_moving = |bucket: Bucket| table.is_bucket_moving(CHANNEL, bucket);
-        let has_messages = || self.channels.iter().any(|(_, channel)| channel.has_messages() && is_moving(channel.bucket));
+        let has_messages =
+            || self.channels.iter().any(|(_, channel)| channel.has_messages() && is_moving(channel.bucket));
         self.buckets.can_release(is_moving) && !self.distribution.is_delivering(is_moving) && !has_messages()
     }
 }

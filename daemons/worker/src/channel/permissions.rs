@@ -1,5 +1,5 @@
-//! Decides whether a message may be sent (its *verdict*). The data for this decision, such as bans and membership, is cached. Missing data is
-//! queried from the cluster.
+//! Decides whether a message may be sent (its *verdict*). The data for this decision, such as bans and membership, is
+//! cached. Missing data is queried from the cluster.
 
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
@@ -47,7 +47,8 @@ pub(super) enum QueryKind {
 }
 
 impl ChannelWorker {
-    /// Verdict for the first message in the queue. `None` if there is no message, or if missing permission data had to be queried.
+    /// Verdict for the first message in the queue. `None` if there is no message, or if missing permission data had to
+    /// be queried.
     pub(super) fn next_verdict(&mut self, index: usize, now: Now) -> Option<Verdict> {
         if self.rules.pull_enabled
             && let Some(verdict) = self.pull_verdict(index, now)
@@ -85,7 +86,11 @@ impl ChannelWorker {
     }
 
     /// Checks permission with the cached data; `None` when the message cannot be read.
-    pub(super) fn check_permission(&self, channel: &Channel, incoming: &Incoming) -> Option<Result<Reason, MissingData>> {
+    pub(super) fn check_permission(
+        &self,
+        channel: &Channel,
+        incoming: &Incoming,
+    ) -> Option<Result<Reason, MissingData>> {
         let message = incoming.message()?;
         let query = PermissionQuery {
             kind: channel.key.kind,
@@ -100,7 +105,8 @@ impl ChannelWorker {
         let is_person = channel.key.kind == ChannelType::PERSON;
         let peer = addressee(channel.key.kind, &channel.key.id, from_uid);
         let sender = channel.permissions.senders.get(from_uid).copied().unwrap_or_default();
-        // The lists of a user are changed by that user's worker, which raises the version. Data of an older version is stale.
+        // The lists of a user are changed by that user's worker, which raises the version. Data of an older version is
+        // stale.
         let is_fresh = peer.is_none_or(|peer_uid| sender.version == self.versions.get(peer_uid));
         let if_fresh = |value: Option<bool>| value.filter(|_| is_fresh);
         let info = channel
@@ -153,13 +159,16 @@ impl ChannelWorker {
         }
     }
 
-    /// Queries permission data that has no outstanding query. System accounts are left out: the pool reads them periodically.
+    /// Queries permission data that has no outstanding query. System accounts are left out: the pool reads them
+    /// periodically.
     fn query_permissions(&mut self, index: usize, uid: &str, missing_data: MissingData) {
         let channel_version = self.channels.get(index).map_or(0, |state| self.versions.get(base_id(&state.key.id)));
         let peer = self.channels.get(index).and_then(|state| addressee(state.key.kind, &state.key.id, uid));
         let peer_version = peer.map_or(0, |peer| self.versions.get(peer));
         let Some(channel) = self.channels.get_mut(index) else { return };
-        if channel.permissions.senders.len() >= SENDERS_PER_CHANNEL_MAX && !channel.permissions.senders.contains_key(uid) {
+        if channel.permissions.senders.len() >= SENDERS_PER_CHANNEL_MAX
+            && !channel.permissions.senders.contains_key(uid)
+        {
             channel.permissions.senders.retain(|_, sender| !sender.pending.is_empty());
         }
         let epoch = channel.permissions.epoch;
@@ -192,13 +201,15 @@ impl ChannelWorker {
             *pending = pending.with(need);
             channel.pending_queries += 1;
             let version = if is_channel_level { channel_version } else { peer_version };
-            self.lookups
-                .enqueue(QueryContext { channel_index: index, epoch, version, kind: QueryKind::Permission(need, uid.into()) }, query);
+            self.lookups.enqueue(
+                QueryContext { channel_index: index, epoch, version, kind: QueryKind::Permission(need, uid.into()) },
+                query,
+            );
         }
     }
 
-    /// Queries whether a message is stored. A replayed message is looked up by its id. A message that hooks may see is also looked up by sender,
-    /// `client_msg_no` and payload, to find earlier attempts.
+    /// Queries whether a message is stored. A replayed message is looked up by its id. A message that hooks may see is
+    /// also looked up by sender, `client_msg_no` and payload, to find earlier attempts.
     pub(super) fn query_stored(&mut self, index: usize, incoming: &Incoming, message: &Message<'_>) {
         let Some(channel) = self.channels.get_mut(index) else { return };
         let by_payload = incoming.hook_state.is_some() && !message.client_msg_no.is_empty();
@@ -237,10 +248,15 @@ impl ChannelWorker {
     pub(super) fn retry_lookups(&mut self) {
         self.lookups.requeue_failed(|context| {
             // Use the current version, because the row is read after this moment.
-            if let (QueryKind::Permission(need, uid), Some(channel)) = (&context.kind, self.channels.get(context.channel_index)) {
+            if let (QueryKind::Permission(need, uid), Some(channel)) =
+                (&context.kind, self.channels.get(context.channel_index))
+            {
                 let is_channel_level = matches!(*need, MissingData::INFO | MissingData::HAS_ALLOW_LIST);
-                let subject =
-                    if is_channel_level { Some(base_id(&channel.key.id)) } else { addressee(channel.key.kind, &channel.key.id, uid) };
+                let subject = if is_channel_level {
+                    Some(base_id(&channel.key.id))
+                } else {
+                    addressee(channel.key.kind, &channel.key.id, uid)
+                };
                 context.version = subject.map_or(0, |id| self.versions.get(id));
             }
         });
@@ -255,8 +271,10 @@ fn apply_response(channel: &mut Channel, context: &QueryContext, response: Optio
             let found = response
                 .filter(|stored| stored.number != 0 && (*by_payload || stored.message_id == *id))
                 .map(|stored| (stored.message_id, stored.number));
-            if let Some(incoming) =
-                channel.incoming.iter_mut().find(|message| message.message_id == *id && message.dedup == DedupState::Pending)
+            if let Some(incoming) = channel
+                .incoming
+                .iter_mut()
+                .find(|message| message.message_id == *id && message.dedup == DedupState::Pending)
             {
                 // Without a response, assume that it is not stored: the append finds a stored message by itself.
                 incoming.dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
@@ -295,7 +313,10 @@ fn cache_permission(channel: &mut Channel, need: MissingData, uid: &str, version
             channel.permissions.has_allow_list = Some(response.number > 0);
         }
         _ => {
-            let Some(sender_data) = channel.permissions.senders.get_mut(uid).filter(|sender| sender.version == version) else { return };
+            let Some(sender_data) = channel.permissions.senders.get_mut(uid).filter(|sender| sender.version == version)
+            else {
+                return;
+            };
             sender_data.pending = sender_data.pending.without(need);
             let value = Some(response.number > 0);
             match need {
@@ -324,20 +345,28 @@ fn channel_ref(id: &str, kind: ChannelType) -> pb::ChannelRef {
 /// The query for one kind of permission data; `None` when a person channel has no peer.
 fn permission_query(id: &str, kind: ChannelType, uid: &str, need: MissingData) -> Option<pb::Query> {
     use pb::query::Of;
-    // Lists are stored under the channel id without the command suffix. For a person channel, they are stored under the receiver's uid.
+    // Lists are stored under the channel id without the command suffix. For a person channel, they are stored under the
+    // receiver's uid.
     let list = |list: pb::List| {
         let owner = if kind == ChannelType::PERSON { person_peer(id, uid)? } else { base_id(id) };
         Some(pb::ListKey { list: list.into(), channel: Some(channel_ref(owner, kind)) })
     };
-    let contains = |list_kind: pb::List| Some(Of::Contains(pb::MemberKey { list: Some(list(list_kind)?), member: uid.to_owned() }));
+    let contains = |list_kind: pb::List| {
+        Some(Of::Contains(pb::MemberKey { list: Some(list(list_kind)?), member: uid.to_owned() }))
+    };
     let subject = match need {
         // The info row is stored under the internal id, including the command suffix.
-        MissingData::INFO => Of::Row(pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.to_owned(), sub: u32::from(kind.0) }),
+        MissingData::INFO => {
+            Of::Row(pb::RowKey { table: pb::Table::ChannelInfo.into(), id: id.to_owned(), sub: u32::from(kind.0) })
+        }
         MissingData::HAS_ALLOW_LIST => Of::Count(list(pb::List::Allow)?),
         MissingData::DENIED => contains(pb::List::Deny)?,
         MissingData::BLOCKED_BY_ADDRESSEE => {
             let channel = Some(channel_ref(addressee(kind, id, uid)?, ChannelType::PERSON));
-            Of::Contains(pb::MemberKey { list: Some(pb::ListKey { list: pb::List::Deny.into(), channel }), member: uid.to_owned() })
+            Of::Contains(pb::MemberKey {
+                list: Some(pb::ListKey { list: pb::List::Deny.into(), channel }),
+                member: uid.to_owned(),
+            })
         }
         MissingData::MEMBER => contains(pb::List::Subscribers)?,
         _ => contains(pb::List::Allow)?,

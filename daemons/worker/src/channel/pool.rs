@@ -1,4 +1,5 @@
-//! Connects the decisions of [`ChannelWorker`] to the event loop of the pool. Also reads the list of system accounts and saves cursors periodically.
+//! Connects the decisions of [`ChannelWorker`] to the event loop of the pool. Also reads the list of system accounts
+//! and saves cursors periodically.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,7 +32,8 @@ use crate::state::PoolState;
 pub enum Control {
     /// Rows or lists of these channels have changed in the cluster.
     Invalidate(Vec<(String, ChannelType)>, MemberChange, oneshot::Sender<()>),
-    /// Cursors are loaded. Id of the activation, number of groups, and where the distribution of each gained bucket continues.
+    /// Cursors are loaded. Id of the activation, number of groups, and where the distribution of each gained bucket
+    /// continues.
     CursorsLoaded(u64, u32, Vec<(u16, u64)>),
     /// Distribute journal entries again. Answered when there is capacity for more.
     ReplayJournal(Vec<pb::JournalEntry>, oneshot::Sender<()>),
@@ -83,20 +85,24 @@ pub struct BackgroundState {
     save_count: u64,
     last_save: Option<Instant>,
     last_system_load: Option<Instant>,
-    /// The system accounts are being read. There is one read at a time, so that an older list never replaces a newer one.
+    /// The system accounts are being read. There is one read at a time, so that an older list never replaces a newer
+    /// one.
     is_loading_system: bool,
-    /// Callers that wait for the next read (`next_load_waiters`), and callers that wait for the read in progress (`load_waiters`).
+    /// Callers that wait for the next read (`next_load_waiters`), and callers that wait for the read in progress
+    /// (`load_waiters`).
     next_load_waiters: Vec<oneshot::Sender<()>>,
     load_waiters: Vec<oneshot::Sender<()>>,
     /// Readers of the journal that wait for capacity.
     journal_waiters: Vec<oneshot::Sender<()>>,
-    /// Callers that wait for the next save of cursors (`next_save_waiters`), and callers that wait for the save in progress (`save_waiters`).
+    /// Callers that wait for the next save of cursors (`next_save_waiters`), and callers that wait for the save in
+    /// progress (`save_waiters`).
     next_save_waiters: Vec<oneshot::Sender<()>>,
     save_waiters: Vec<oneshot::Sender<()>>,
     /// Epoch of the first node table.
     first_epoch: Option<u64>,
-    /// Epoch at which this worker last gained buckets. When the number of workers changes, a slot either gains or loses buckets, never both
-    /// (rendezvous hashing). So requests for lost buckets carry a lower epoch than those of the new owner.
+    /// Epoch at which this worker last gained buckets. When the number of workers changes, a slot either gains or loses
+    /// buckets, never both (rendezvous hashing). So requests for lost buckets carry a lower epoch than those of the new
+    /// owner.
     last_gain_epoch: u64,
     /// Buckets are leaving this worker, so cursors are saved as soon as they change.
     is_releasing_buckets: bool,
@@ -161,8 +167,8 @@ impl PoolHandler for ChannelPool {
         }
     }
 
-    /// Settles an item that has crashed two receivers, so that nothing waits for it. If the item is a Deliver, its users do not get it. If it is a
-    /// SENDACK, the client has lost its connection in the crash anyway.
+    /// Settles an item that has crashed two receivers, so that nothing waits for it. If the item is a Deliver, its
+    /// users do not get it. If it is a SENDACK, the client has lost its connection in the crash anyway.
     fn on_poisoned(&mut self, item: &PoisonedItem) {
         self.on_settled(&[item.token]);
     }
@@ -209,7 +215,9 @@ impl PoolHandler for ChannelPool {
     fn on_reply(&mut self, reply: Reply, now: Now) {
         match reply {
             Reply::Lookup(request_id, responses) => self.worker.on_lookup_done(request_id, responses),
-            Reply::Members(channel_index, epoch, members) => self.worker.on_members_loaded(channel_index, epoch, members, now),
+            Reply::Members(channel_index, epoch, members) => {
+                self.worker.on_members_loaded(channel_index, epoch, members, now)
+            }
             Reply::SystemUids(uids) => self.on_system_uids(uids),
             Reply::ConversationsCreated(request_id, created) => {
                 self.worker.on_conversations_created(request_id, created, now, &mut self.links)
@@ -222,7 +230,9 @@ impl PoolHandler for ChannelPool {
                 }
                 notify_all(&mut self.background.save_waiters);
             }
-            Reply::StreamsLoaded(..) | Reply::MessageCompleted(..) | Reply::StreamsSaved(..) => self.on_stream_reply(reply, now),
+            Reply::StreamsLoaded(..) | Reply::MessageCompleted(..) | Reply::StreamsSaved(..) => {
+                self.on_stream_reply(reply, now)
+            }
             Reply::Activated => {}
         }
     }
@@ -231,7 +241,8 @@ impl PoolHandler for ChannelPool {
         self.worker.tick(now, &mut self.links);
         self.streams.tick(now);
         let instant = Instant::now();
-        let is_due = |last: Option<Instant>, period| last.is_none_or(|last_run| instant.duration_since(last_run) >= period);
+        let is_due =
+            |last: Option<Instant>, period| last.is_none_or(|last_run| instant.duration_since(last_run) >= period);
         if !self.background.is_loading_system && is_due(self.background.last_system_load, SYSTEM_UIDS_TTL) {
             self.background.last_system_load = Some(instant);
             self.background.is_loading_system = true;
@@ -275,10 +286,14 @@ impl PoolHandler for ChannelPool {
     }
 
     fn can_ack_epoch(&self, table: &Table) -> bool {
-        let unsettled_delivers = if table.is_moving(Daemon::Worker(Pool::Push)) { self.links.push_workers.pending_count() } else { 0 };
+        let unsettled_delivers =
+            if table.is_moving(Daemon::Worker(Pool::Push)) { self.links.push_workers.pending_count() } else { 0 };
         let daemon = self.caller.instance.daemon;
-        let streams_idle = !table.is_pool_held(daemon) || self.streams.is_idle(|bucket| table.is_bucket_moving(daemon, bucket));
-        streams_idle && self.worker.can_move_buckets(table, unsettled_delivers) && self.changes.can_move_buckets(table, daemon)
+        let streams_idle =
+            !table.is_pool_held(daemon) || self.streams.is_idle(|bucket| table.is_bucket_moving(daemon, bucket));
+        streams_idle
+            && self.worker.can_move_buckets(table, unsettled_delivers)
+            && self.changes.can_move_buckets(table, daemon)
     }
 
     fn is_idle(&self) -> bool {

@@ -1,6 +1,8 @@
-//! Channel rows that the backend provides (`datasource.pull`). A channel waits for them before its first message, but not before later ones.
+//! Channel rows that the backend provides (`datasource.pull`). A channel waits for them before its first message, but
+//! not before later ones.
 //!
-//! The api stores them like other rows, so they remain when the backend is down. Without `datasource.pull`, a message costs one branch.
+//! The api stores them like other rows, so they remain when the backend is down. Without `datasource.pull`, a message
+//! costs one branch.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +26,8 @@ pub enum PullState {
     Unknown,
     /// Requested, and messages wait.
     Loading,
-    /// Stored, or the backend has none. After this time, the rows are requested again, but messages do not wait for the response. Unit: monotonic ms.
+    /// Stored, or the backend has none. After this time, the rows are requested again, but messages do not wait for the
+    /// response. Unit: monotonic ms.
     Loaded(u64),
     /// The request failed, so messages are refused. The next attempt is after this time. Unit: monotonic ms.
     Failed(u64),
@@ -52,8 +55,8 @@ fn is_never_pulled(kind: ChannelType) -> bool {
 }
 
 impl ChannelWorker {
-    /// Returns `None` if the rows of the channel are stored or not needed. Otherwise returns the verdict on the first message in the queue, where
-    /// `Some(None)` means that the message waits.
+    /// Returns `None` if the rows of the channel are stored or not needed. Otherwise returns the verdict on the first
+    /// message in the queue, where `Some(None)` means that the message waits.
     pub(super) fn pull_verdict(&mut self, index: usize, now: Now) -> Option<Option<Verdict>> {
         let front = self.channels.get(index)?.incoming.front()?;
         if front.lookup_failed || matches!(front.dedup, DedupState::Pending | DedupState::Stored(..)) {
@@ -98,11 +101,15 @@ impl ChannelWorker {
             channel.pending_queries += 1;
             self.pulls.last_request_id += 1;
             let request_id = self.pulls.last_request_id;
-            let ticket =
-                output.send_pull(&PullRequest { request_id, channel_type: channel.key.kind, channel_id: base_id(&channel.key.id) });
-            self.pulls
-                .in_flight
-                .insert(request_id, PendingPull { channel_index: index, deadline_ms: now.mono_ms.saturating_add(PULL_TIMEOUT_MS), ticket });
+            let ticket = output.send_pull(&PullRequest {
+                request_id,
+                channel_type: channel.key.kind,
+                channel_id: base_id(&channel.key.id),
+            });
+            self.pulls.in_flight.insert(
+                request_id,
+                PendingPull { channel_index: index, deadline_ms: now.mono_ms.saturating_add(PULL_TIMEOUT_MS), ticket },
+            );
         }
     }
 
@@ -135,8 +142,13 @@ impl ChannelWorker {
             let sent_ms = pull.deadline_ms.saturating_sub(PULL_TIMEOUT_MS);
             pull.deadline_ms <= now.mono_ms || self.is_overdue_for_move(pull.channel_index, sent_ms, now)
         };
-        let expired: Vec<u64> =
-            self.pulls.in_flight.iter().filter(|(_, pull)| is_expired(pull)).map(|(request_id, _)| *request_id).collect();
+        let expired: Vec<u64> = self
+            .pulls
+            .in_flight
+            .iter()
+            .filter(|(_, pull)| is_expired(pull))
+            .map(|(request_id, _)| *request_id)
+            .collect();
         for request_id in expired {
             let Some(pull) = self.pulls.in_flight.remove(&request_id) else { continue };
             output.settle_request(Hook::Backend, pull.ticket);

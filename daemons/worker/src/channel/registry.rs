@@ -73,7 +73,8 @@ impl ChannelRegistry {
         self.channels.iter_mut()
     }
 
-    /// Number of messages that are not yet distributed or answered. Looks only at `busy` channels: every channel with messages is among them.
+    /// Number of messages that are not yet distributed or answered. Looks only at `busy` channels: every channel with
+    /// messages is among them.
     pub(super) fn message_count(&self) -> usize {
         self.busy.iter().filter_map(|index| self.channels.get(*index)).map(Channel::message_count).sum()
     }
@@ -103,7 +104,8 @@ impl ChannelRegistry {
         (!self.dirty.is_empty()).then(|| std::mem::take(&mut self.dirty))
     }
 
-    /// Drops channels and cached lists of receivers that were unused for a long time. If there are too many, they are dropped after a short time.
+    /// Drops channels and cached lists of receivers that were unused for a long time. If there are too many, they are
+    /// dropped after a short time.
     pub(super) fn sweep(&mut self, rules: &Rules, now: Now) {
         let channels = &mut self.channels;
         // Do this before a channel leaves memory and its index is reused.
@@ -120,7 +122,9 @@ impl ChannelRegistry {
         let tag_uids: usize = self
             .channels
             .iter()
-            .map(|(_, entry)| entry.member_delta.len() + if let TagState::Ready(tag) = &entry.tag { tag.uid_count } else { 0 })
+            .map(|(_, entry)| {
+                entry.member_delta.len() + if let TagState::Ready(tag) = &entry.tag { tag.uid_count } else { 0 }
+            })
             .sum();
         // Above a bound, drop everything that was unused for one sweep period.
         let effective_ttl = |max: u64, over_limit: bool| if over_limit { SWEEP_INTERVAL_MS.min(max) } else { max };
@@ -161,7 +165,8 @@ mod tests {
     #[test]
     fn message_count_visits_only_busy_channels() {
         let (mut registry, rules) = (ChannelRegistry::default(), Rules { idle_ttl_ms: 0, ..Rules::default() });
-        let indexes: Vec<usize> = (0..100).map(|n| registry.get_or_insert(&format!("g{n}"), ChannelType::GROUP, 0)).collect();
+        let indexes: Vec<usize> =
+            (0..100).map(|n| registry.get_or_insert(&format!("g{n}"), ChannelType::GROUP, 0)).collect();
         for index in [indexes[7], indexes[7], indexes[9]] {
             registry.mark_dirty(index).unwrap().outgoing.push_back(OutgoingMessage::new(Bytes::new()));
         }

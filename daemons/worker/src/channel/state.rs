@@ -68,7 +68,8 @@ impl Incoming {
             lookup_failed: false,
             responded: false,
             sender_channel_id: send.sender_channel_id.into(),
-            receivers: (!is_persistent && !send.receivers.is_empty()).then(|| send.receivers.iter().map(Into::into).collect()),
+            receivers: (!is_persistent && !send.receivers.is_empty())
+                .then(|| send.receivers.iter().map(Into::into).collect()),
             message,
             message_id: send.message.message_id,
             flags: send.message.flags,
@@ -122,7 +123,8 @@ pub struct DecidedMessage {
 /// Append of a channel that is in flight or waits for a retry.
 #[derive(Debug)]
 pub struct Append {
-    /// Entries taken from the queue, in order. The batch contains those to store; the others are answered together with them.
+    /// Entries taken from the queue, in order. The batch contains those to store; the others are answered together with
+    /// them.
     pub entries: Vec<DecidedMessage>,
     /// Encoded batch of this channel in the request. Retries send it unchanged.
     pub frame: Bytes,
@@ -134,7 +136,8 @@ pub struct Append {
     pub outcome_unknown: bool,
     /// A request with this append is in flight.
     pub in_flight: bool,
-    /// Journal index from [`super::cursor::CursorTracker::begin_append`]. The cursor does not pass it until this append has ended.
+    /// Journal index from [`super::cursor::CursorTracker::begin_append`]. The cursor does not pass it until this append
+    /// has ended.
     pub cursor_floor: u64,
 }
 
@@ -273,8 +276,8 @@ pub struct Channel {
     /// State of the rows that the backend provides.
     pub pull_state: PullState,
     pub tag: TagState,
-    /// Changes of members since `tag` was built, or since the members are being read. The next message applies them to the tag. So a change is
-    /// cheap, however large the channel is.
+    /// Changes of members since `tag` was built, or since the members are being read. The next message applies them to
+    /// the tag. So a change is cheap, however large the channel is.
     pub member_delta: MemberDelta,
     /// Last use of `tag`. Unit: monotonic ms.
     pub tag_used_ms: u64,
@@ -353,7 +356,10 @@ impl Channel {
 
     /// Number of messages that are not yet distributed or answered.
     pub fn message_count(&self) -> usize {
-        self.incoming.len() + self.append_queue.len() + self.outgoing.len() + self.append.as_ref().map_or(0, |append| append.message_count)
+        self.incoming.len()
+            + self.append_queue.len()
+            + self.outgoing.len()
+            + self.append.as_ref().map_or(0, |append| append.message_count)
     }
 
     /// True when a message is not yet distributed or answered.

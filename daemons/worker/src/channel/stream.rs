@@ -1,14 +1,17 @@
 //! Streams: messages whose text arrives piece by piece in events (`docs/protocol/semantics.md` §13).
 //!
-//! [`state`] applies events, [`payload`] parses their JSON, [`event_data`] encodes them for clients. [`session`] is one stream in memory, [`handler`]
-//! holds all of them. [`save_queue`] decides when they are saved, [`store`] reads them, [`pool`] carries out the decisions. [`completion`] writes the text of
-//! a stream that ends into its message.
+//! [`state`] applies events, [`payload`] parses their JSON, [`event_data`] encodes them for clients. [`session`] is one
+//! stream in memory, [`handler`] holds all of them. [`save_queue`] decides when they are saved, [`store`] reads them,
+//! [`pool`] carries out the decisions. [`completion`] writes the text of a stream that ends into its message.
 //!
 //! Invariants
-//! - An event is settled when the cluster has stored everything that it changed. The stored state records the last event of each api process. So if
-//!   an api repeats an event to the next owner of the channel, the event is not applied twice.
-//! - Deltas (pieces of text) are sent to clients at once. Other events are sent after they are saved. Clients get all events in order.
-//! - Each save has the next revision of its stream, and the cluster refuses any other. So a late save of a former owner overwrites nothing.
+//! - An event is settled when the cluster has stored everything that it changed. The stored state records the last
+//!   event of each api process. So if an api repeats an event to the next owner of the channel, the event is not
+//!   applied twice.
+//! - Deltas (pieces of text) are sent to clients at once. Other events are sent after they are saved. Clients get all
+//!   events in order.
+//! - Each save has the next revision of its stream, and the cluster refuses any other. So a late save of a former owner
+//!   overwrites nothing.
 
 pub mod completion;
 mod event_data;

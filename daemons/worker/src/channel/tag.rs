@@ -1,4 +1,5 @@
-//! Receiver tags: the receivers of a channel's messages, grouped by push worker and encoded once (`docs/protocol/semantics.md` §10).
+//! Receiver tags: the receivers of a channel's messages, grouped by push worker and encoded once
+//! (`docs/protocol/semantics.md` §10).
 
 use std::collections::BTreeSet;
 
@@ -25,14 +26,20 @@ pub struct PushOwners {
 
 impl Default for PushOwners {
     fn default() -> Self {
-        Self { version: 0, workers: BTreeSet::new(), by_bucket: vec![ProcessAddr::default(); usize::from(BUCKETS)].into() }
+        Self {
+            version: 0,
+            workers: BTreeSet::new(),
+            by_bucket: vec![ProcessAddr::default(); usize::from(BUCKETS)].into(),
+        }
     }
 }
 
 impl PushOwners {
     /// Applies a node table. Returns true when owners have changed. Ignores a table in which a bucket has no owner.
     pub fn update(&mut self, table: &Table) -> bool {
-        let Some(by_bucket) = table.owners(PUSH).map(|[owner, _]| owner).collect::<Option<Box<[ProcessAddr]>>>() else { return false };
+        let Some(by_bucket) = table.owners(PUSH).map(|[owner, _]| owner).collect::<Option<Box<[ProcessAddr]>>>() else {
+            return false;
+        };
         if self.version > 0 && self.by_bucket == by_bucket {
             return false;
         }
@@ -107,7 +114,9 @@ impl Tag {
                 None => groups.push((owner, vec![uid])),
             }
         }
-        let chunks = groups.iter().flat_map(|(worker, group)| group.chunks(RECEIVERS_PER_DELIVER).map(move |chunk| (*worker, chunk)));
+        let chunks = groups
+            .iter()
+            .flat_map(|(worker, group)| group.chunks(RECEIVERS_PER_DELIVER).map(move |chunk| (*worker, chunk)));
         let parts = chunks
             .map(|(worker, chunk)| {
                 let (count, bytes) = Receivers::encode_list(chunk.iter().copied());
@@ -120,7 +129,8 @@ impl Tag {
     /// Returns the receivers after changes of members. Unchanged parts are shared with this tag.
     #[must_use]
     pub fn with_delta(&self, delta: &MemberDelta, owners: &PushOwners) -> Self {
-        let mut parts: Vec<TagPart> = self.parts.iter().map(|part| part.without(delta)).filter(|part| part.count > 0).collect();
+        let mut parts: Vec<TagPart> =
+            self.parts.iter().map(|part| part.without(delta)).filter(|part| part.count > 0).collect();
         let joined = delta.iter().filter(|(_, joined)| **joined).map(|(uid, _)| &**uid);
         for part in Self::build(joined, owners).parts {
             match parts.iter_mut().rev().find(|existing| existing.can_merge(&part)) {
@@ -136,11 +146,13 @@ impl Tag {
         Self { parts: parts.into(), uid_count, version: owners.version }
     }
 
-    /// Adds an empty part for each push worker that has none. Such a worker may have connections that subscribed without being members.
+    /// Adds an empty part for each push worker that has none. Such a worker may have connections that subscribed
+    /// without being members.
     #[must_use]
     pub fn with_all_workers(mut self, owners: &PushOwners) -> Self {
         let missing = owners.workers.iter().filter(|worker| self.parts.iter().all(|part| part.worker != **worker));
-        let empty: Vec<TagPart> = missing.map(|worker| TagPart { worker: *worker, count: 0, bytes: Bytes::new() }).collect();
+        let empty: Vec<TagPart> =
+            missing.map(|worker| TagPart { worker: *worker, count: 0, bytes: Bytes::new() }).collect();
         self.parts = self.parts.into_iter().chain(empty).collect();
         self
     }
@@ -186,19 +198,21 @@ mod tests {
             found.sort_unstable();
             assert!(found.iter().eq(&members) && updated.uid_count == members.len(), "each once");
             assert!(updated.parts.len() <= 8 && updated.parts.iter().all(|part| part.count <= 1000));
-            assert!(
-                updated
-                    .parts
-                    .iter()
-                    .all(|part| part.uids().all(|uid| owner_slot(Bucket::for_key(uid), &[0, 1]) == Some(part.worker.slot())))
-            );
+            assert!(updated.parts.iter().all(|part| {
+                part.uids().all(|uid| owner_slot(Bucket::for_key(uid), &[0, 1]) == Some(part.worker.slot()))
+            }));
         }
         let all_but_few: Vec<&str> = members.iter().copied().filter(|uid| uid.len() > 2).collect();
         let few = updated.with_delta(&delta_of(&all_but_few, false), &owners);
         assert_eq!(few.uid_count, members.len() - all_but_few.len());
         assert!(few.parts.len() <= 4, "the tag is rebuilt with fewer parts");
         let slots = |uids: &[&str]| {
-            Tag::build(uids.iter().copied(), &owners).with_all_workers(&owners).parts.iter().map(|part| part.worker.slot()).sum::<u16>()
+            Tag::build(uids.iter().copied(), &owners)
+                .with_all_workers(&owners)
+                .parts
+                .iter()
+                .map(|part| part.worker.slot())
+                .sum::<u16>()
         };
         assert_eq!((slots(&[]), slots(&["a"])), (1, 1), "slots 0 and 1, once each");
     }

@@ -14,8 +14,8 @@ use crate::limits::TAGS_RESPONSE_BYTES_MAX;
 use crate::origin::Now;
 
 impl ChannelRegistry {
-    /// Returns the tag of one channel, or, if the request names no channel, up to `limit` tags. Once the uids in the reply exceed
-    /// [`TAGS_RESPONSE_BYTES_MAX`], the remaining tags are returned without uids.
+    /// Returns the tag of one channel, or, if the request names no channel, up to `limit` tags. Once the uids in the
+    /// reply exceed [`TAGS_RESPONSE_BYTES_MAX`], the remaining tags are returned without uids.
     #[must_use]
     pub fn list_tags(&self, request: &pb::TagsRequest, now: Now) -> pb::TagsReply {
         let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
@@ -37,7 +37,8 @@ impl ChannelRegistry {
 /// Returns the tag of a channel, if it has one. `total_bytes` is the size of the uids shown so far.
 fn describe_tag(channel: &Channel, now: Now, total_bytes: &mut usize) -> Option<pb::Tag> {
     let TagState::Ready(tag) = &channel.tag else { return None };
-    // Include pending changes of members, so that the list has the users that a message would reach now. Their push workers are not shown.
+    // Include pending changes of members, so that the list has the users that a message would reach now. Their push
+    // workers are not shown.
     let tag = if channel.member_delta.is_empty() {
         Arc::clone(tag)
     } else {
@@ -45,8 +46,12 @@ fn describe_tag(channel: &Channel, now: Now, total_bytes: &mut usize) -> Option<
     };
     *total_bytes += tag.parts.iter().map(|part| part.bytes.len()).sum::<usize>();
     let parts = if *total_bytes > TAGS_RESPONSE_BYTES_MAX { &[] } else { &*tag.parts };
-    let uids = parts.iter().flat_map(|part| Receivers::new(part.count, &part.bytes).iter().map(str::to_owned).collect::<Vec<_>>());
-    let unix_ms = |mono_ms: u64| now.unix_ms.saturating_sub(i64::try_from(now.mono_ms.saturating_sub(mono_ms)).unwrap_or(i64::MAX));
+    let uids = parts
+        .iter()
+        .flat_map(|part| Receivers::new(part.count, &part.bytes).iter().map(str::to_owned).collect::<Vec<_>>());
+    let unix_ms = |mono_ms: u64| {
+        now.unix_ms.saturating_sub(i64::try_from(now.mono_ms.saturating_sub(mono_ms)).unwrap_or(i64::MAX))
+    };
     Some(pb::Tag {
         channel: Some(ChannelRef { id: channel.key.id.to_string(), r#type: channel.key.kind.0.into() }),
         uids: uids.collect(),

@@ -1,4 +1,5 @@
-//! Cluster calls that conversations need. A trait, so that tests can simulate a cluster that is slow, loses responses, or crashes.
+//! Cluster calls that conversations need. A trait, so that tests can simulate a cluster that is slow, loses responses,
+//! or crashes.
 
 use std::fmt::Debug;
 
@@ -28,7 +29,10 @@ pub trait ClusterClient: Clone + Debug + Send + Sync + 'static {
     /// See [`ClusterDataClient::pending_updates`].
     fn pending_updates(&self, buckets: Vec<u32>) -> impl Future<Output = Result<pb::OwedReply, CallError>> + Send;
     /// See [`ClusterDataClient::channels`].
-    fn list_channels(&self, request: pb::ChannelsRequest) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send;
+    fn list_channels(
+        &self,
+        request: pb::ChannelsRequest,
+    ) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send;
 }
 
 impl ClusterClient for ClusterDataClient {
@@ -56,7 +60,10 @@ impl ClusterClient for ClusterDataClient {
         Self::pending_updates(self, buckets)
     }
 
-    fn list_channels(&self, request: pb::ChannelsRequest) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send {
+    fn list_channels(
+        &self,
+        request: pb::ChannelsRequest,
+    ) -> impl Future<Output = Result<pb::ChannelsReply, CallError>> + Send {
         Self::channels(self, request)
     }
 }
@@ -66,7 +73,9 @@ pub async fn read_members(cluster: &impl ClusterClient, list: pb::ListKey) -> Re
     let mut members = Vec::new();
     loop {
         let after = members.last().cloned().unwrap_or_default();
-        let page = cluster.scan(pb::ScanRequest { list: Some(list.clone()), after, limit: crate::limits::SCAN_PAGE_MEMBERS }).await?;
+        let page = cluster
+            .scan(pb::ScanRequest { list: Some(list.clone()), after, limit: crate::limits::SCAN_PAGE_MEMBERS })
+            .await?;
         let is_empty = page.members.is_empty();
         members.extend(page.members.into_iter().map(|member| member.uid));
         if !page.more || is_empty {
@@ -76,9 +85,15 @@ pub async fn read_members(cluster: &impl ClusterClient, list: pb::ListKey) -> Re
 }
 
 /// Reads for each user whether they are on the member list of the channel.
-pub async fn are_members(cluster: &impl ClusterClient, channel: Option<&pb::ChannelRef>, uids: &[String]) -> Result<Vec<bool>, CallError> {
+pub async fn are_members(
+    cluster: &impl ClusterClient,
+    channel: Option<&pb::ChannelRef>,
+    uids: &[String],
+) -> Result<Vec<bool>, CallError> {
     let list = Some(pb::ListKey { list: pb::List::Subscribers.into(), channel: channel.cloned() });
-    let query = |uid: &String| pb::Query { of: Some(pb::query::Of::Contains(pb::MemberKey { list: list.clone(), member: uid.clone() })) };
+    let query = |uid: &String| pb::Query {
+        of: Some(pb::query::Of::Contains(pb::MemberKey { list: list.clone(), member: uid.clone() })),
+    };
     let mut is_member = Vec::with_capacity(uids.len());
     for chunk in uids.chunks(LOOKUP_QUERIES_MAX) {
         for response in cluster.lookup(chunk.iter().map(query).collect()).await? {
@@ -93,27 +108,41 @@ pub async fn are_members(cluster: &impl ClusterClient, channel: Option<&pb::Chan
 }
 
 /// Reads the last sequences of channels and of their command logs.
-pub async fn last_seqs(cluster: &impl ClusterClient, channels: &[pb::ChannelRef]) -> Result<Vec<(u32, u32)>, CallError> {
+pub async fn last_seqs(
+    cluster: &impl ClusterClient,
+    channels: &[pb::ChannelRef],
+) -> Result<Vec<(u32, u32)>, CallError> {
     let query = |id: String, r#type| pb::Query { of: Some(pb::query::Of::LastSeq(pb::ChannelRef { id, r#type })) };
     let log_pair = |channel: &pb::ChannelRef| {
         [query(channel.id.clone(), channel.r#type), query(format!("{}{CMD_SUFFIX}", channel.id), channel.r#type)]
     };
     let responses = cluster.lookup(channels.iter().flat_map(log_pair).collect()).await?;
-    let seqs =
-        responses.into_iter().map(|response| response.error.map_or(Ok(seq_to_u32(response.number)), |error| Err(CallError::from(error))));
+    let seqs = responses
+        .into_iter()
+        .map(|response| response.error.map_or(Ok(seq_to_u32(response.number)), |error| Err(CallError::from(error))));
     let seqs: Vec<u32> = seqs.collect::<Result<_, _>>()?;
-    Ok(seqs.chunks(2).map(|log_pair| (log_pair.first().copied().unwrap_or(0), log_pair.last().copied().unwrap_or(0))).collect())
+    Ok(seqs
+        .chunks(2)
+        .map(|log_pair| (log_pair.first().copied().unwrap_or(0), log_pair.last().copied().unwrap_or(0)))
+        .collect())
 }
 
-/// Changes conversations in order. A change that the cluster refuses permanently is skipped, so that nothing waits for it forever.
+/// Changes conversations in order. A change that the cluster refuses permanently is skipped, so that nothing waits for
+/// it forever.
 ///
 /// # Errors
 /// Some changes were not made by `deadline`.
-pub async fn apply_changes(cluster: &impl ClusterClient, changes: &[pb::Command], deadline: Instant) -> Result<(), Status> {
+pub async fn apply_changes(
+    cluster: &impl ClusterClient,
+    changes: &[pb::Command],
+    deadline: Instant,
+) -> Result<(), Status> {
     let mut batches: Vec<&[pb::Command]> = changes.chunks(PROPOSE_COMMANDS_MAX).rev().collect();
     while let Some(batch) = batches.pop() {
         match (propose(cluster, batch.to_vec(), deadline).await, batch) {
-            (Err(err), [command]) if is_refused(&err) => tracing::warn!(%err, uid = command.routing_id, "a conversation cannot be made"),
+            (Err(err), [command]) if is_refused(&err) => {
+                tracing::warn!(%err, uid = command.routing_id, "a conversation cannot be made")
+            }
             (Err(err), commands) if is_refused(&err) => {
                 let (first, rest) = commands.split_at(commands.len() / 2);
                 batches.extend([rest, first]);

@@ -1,5 +1,5 @@
-//! Applies changes of lists, one at a time in each bucket. After each change, writes the conversation changes that follow from it. Until they are
-//! written, they are *pending*.
+//! Applies changes of lists, one at a time in each bucket. After each change, writes the conversation changes that
+//! follow from it. Until they are written, they are *pending*.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +26,8 @@ use crate::limits::{PENDING_POLL_INTERVAL, PENDING_RETRY_DELAY};
 use crate::rpc::changes::{self, ChangeTracker};
 use crate::rpc::{RETRY_DELAY, propose, routing_id, to_status};
 
-/// Carries out the list changes of a pool, and knows which buckets still have pending conversation changes. Cheap to clone.
+/// Carries out the list changes of a pool, and knows which buckets still have pending conversation changes. Cheap to
+/// clone.
 #[derive(Debug)]
 pub struct PendingUpdates<C = ClusterDataClient>(Arc<Shared<C>>);
 
@@ -73,7 +74,14 @@ impl<C> Drop for WakeOnDrop<'_, C> {
 
 impl<C: ClusterClient> PendingUpdates<C> {
     /// Creates the tracker of `instance`. `enabled`: changes of lists also change conversations.
-    pub fn new(instance: InstanceName, cluster: C, table: TableWatch, changes: ChangeTracker, enabled: bool, bug: Option<Bug>) -> Self {
+    pub fn new(
+        instance: InstanceName,
+        cluster: C,
+        table: TableWatch,
+        changes: ChangeTracker,
+        enabled: bool,
+        bug: Option<Bug>,
+    ) -> Self {
         let bucket_locks = Bucket::all().map(|_| tokio::sync::Mutex::default()).collect();
         Self(Arc::new(Shared {
             instance,
@@ -95,7 +103,10 @@ impl<C: ClusterClient> PendingUpdates<C> {
     /// Buckets that this worker owns.
     pub(super) fn owned_buckets(&self) -> BTreeSet<u16> {
         let (table, instance) = (self.0.table.get(), self.0.instance);
-        Bucket::all().filter(|bucket| table.owner(instance.daemon, *bucket) == Some(instance.process_addr())).map(Bucket::index).collect()
+        Bucket::all()
+            .filter(|bucket| table.owner(instance.daemon, *bucket) == Some(instance.process_addr()))
+            .map(Bucket::index)
+            .collect()
     }
 
     /// True when changes of lists also change conversations: the configuration and the cluster allow it.
@@ -111,13 +122,17 @@ impl<C: ClusterClient> PendingUpdates<C> {
         Ok(self.0.cluster.features() >= CONVERSATIONS)
     }
 
-    /// Stores changes of one routing id, and the conversations that follow from them. The callback `on_applied` is called as soon as rows may have changed.
-    /// For changes of members, these calls have the same order as the changes. The argument is false after a failure: then it is unknown what was
-    /// applied, so cached rows must be dropped.
+    /// Stores changes of one routing id, and the conversations that follow from them. The callback `on_applied` is
+    /// called as soon as rows may have changed. For changes of members, these calls have the same order as the changes.
+    /// The argument is false after a failure: then it is unknown what was applied, so cached rows must be dropped.
     ///
     /// # Errors
     /// The changes are refused, or not done in time. Pending updates are written later.
-    pub async fn apply_list_change<F>(&self, mut commands: Vec<pb::Command>, on_applied: impl FnOnce(bool) -> F) -> Result<u64, Status>
+    pub async fn apply_list_change<F>(
+        &self,
+        mut commands: Vec<pb::Command>,
+        on_applied: impl FnOnce(bool) -> F,
+    ) -> Result<u64, Status>
     where
         F: Future<Output = Result<(), Status>>,
     {
@@ -140,8 +155,10 @@ impl<C: ClusterClient> PendingUpdates<C> {
             updates = self.with_receipts(updates).await?;
         }
         if shared.bug != Some(Bug::NoPendingUpdate) {
-            let update =
-                |update: &pb::Owe| pb::Command { routing_id: channel_id(update).to_owned(), change: Some(Change::Owe(update.clone())) };
+            let update = |update: &pb::Owe| pb::Command {
+                routing_id: channel_id(update).to_owned(),
+                change: Some(Change::Owe(update.clone())),
+            };
             commands.extend(updates.iter().map(update));
         }
         shared.pending_buckets.lock().insert(bucket.index());
@@ -187,10 +204,13 @@ impl<C: ClusterClient> PendingUpdates<C> {
     /// Fills in the last sequences of the channels.
     async fn fill_last_seqs(&self, updates: &mut [pb::Owe]) -> Result<(), Status> {
         for update in updates {
-            let Some(channel) = update.channel.as_ref().filter(|channel| rules::channel_type(channel) != ChannelType::PERSON) else {
+            let Some(channel) =
+                update.channel.as_ref().filter(|channel| rules::channel_type(channel) != ChannelType::PERSON)
+            else {
                 continue;
             };
-            let seqs = last_seqs(&self.0.cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
+            let seqs =
+                last_seqs(&self.0.cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
             (update.last, update.last_command) = seqs.first().copied().unwrap_or_default();
         }
         Ok(())
@@ -201,7 +221,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
         let mut converted = Vec::with_capacity(updates.len());
         for update in updates {
             let added = if update.how() == pb::How::Join { &update.uids[..] } else { &[] };
-            let is_member = are_members(&self.0.cluster, update.channel.as_ref(), added).await.map_err(|err| to_status(&err))?;
+            let is_member =
+                are_members(&self.0.cluster, update.channel.as_ref(), added).await.map_err(|err| to_status(&err))?;
             converted.extend(rules::with_receipts(update, &is_member));
         }
         Ok(converted)
@@ -213,9 +234,13 @@ impl<C: ClusterClient> PendingUpdates<C> {
         apply_changes(&self.0.cluster, &changes, deadline).await?;
         let Some(update) = updates.first() else { return Ok(()) };
         let clear = Change::Paid(pb::OwedKey { channel: update.channel.clone(), index });
-        propose(&self.0.cluster, vec![pb::Command { routing_id: channel_id(update).to_owned(), change: Some(clear) }], deadline)
-            .await
-            .map(drop)
+        propose(
+            &self.0.cluster,
+            vec![pb::Command { routing_id: channel_id(update).to_owned(), change: Some(clear) }],
+            deadline,
+        )
+        .await
+        .map(drop)
     }
 
     /// Writes the pending updates that the cluster has stored for these buckets.
@@ -237,7 +262,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
                 return Err(timeout_error());
             }
             if local.is_empty() {
-                // The response is full of records that belong to the other pool. Wait until it has written their changes.
+                // The response is full of records that belong to the other pool. Wait until it has written their
+                // changes.
                 sleep(RETRY_DELAY).await;
             }
         }
@@ -262,7 +288,8 @@ impl<C: ClusterClient> PendingUpdates<C> {
                 _ = table.changed() => owned = self.refresh_owned(&owned),
                 () = self.0.wake.notified() => {}
                 () = sleep(PENDING_RETRY_DELAY), if should_retry => {}
-                // The cluster adds pending updates when temporary channels expire, so poll all buckets from time to time.
+                // The cluster adds pending updates when temporary channels expire, so poll all buckets from time to
+                // time.
                 _ = poll_interval.tick() => self.0.pending_buckets.lock().extend(&owned),
             }
         }
@@ -287,8 +314,9 @@ impl<C: ClusterClient> PendingUpdates<C> {
         if !self.is_enabled(deadline).await.unwrap_or(false) {
             return true;
         }
-        // Skip a bucket that is about to move, because its next owner writes the pending updates. Skip a bucket with a list change in progress,
-        // because that change writes them. Waiting here would let one slow change hold up all buckets.
+        // Skip a bucket that is about to move, because its next owner writes the pending updates. Skip a bucket with a
+        // list change in progress, because that change writes them. Waiting here would let one slow change hold up all
+        // buckets.
         let try_lock = |index: u16| {
             let guard = shared.changes.begin(&shared.table, shared.instance, Bucket::from_index(index)?).ok()?;
             Some((index, guard, shared.bucket_locks.get(usize::from(index))?.try_lock().ok()?))

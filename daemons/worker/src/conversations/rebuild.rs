@@ -1,7 +1,8 @@
-//! Creates missing conversations: for data of older versions, after a time with `conversation.on` false, and on request.
+//! Creates missing conversations: for data of older versions, after a time with `conversation.on` false, and on
+//! request.
 //!
-//! The job goes through the channels of its buckets and marks each finished bucket. So it continues after a crash, and runs only once. Existing
-//! conversations stay as they are. New ones have everything marked as read.
+//! The job goes through the channels of its buckets and marks each finished bucket. So it continues after a crash, and
+//! runs only once. Existing conversations stay as they are. New ones have everything marked as read.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +26,9 @@ use wk_types::{Bucket, ChannelType};
 use super::cluster::{ClusterClient, apply_changes, last_seqs, read_members};
 use super::pending_updates::PendingUpdates;
 use super::rules;
-use crate::limits::{PROPOSE_COMMANDS_MAX, REBUILD_PAGE_CHANNELS, REBUILD_RETRY_DELAY, REBUILD_START_DELAY, REBUILD_TIME_PER_ROW};
+use crate::limits::{
+    PROPOSE_COMMANDS_MAX, REBUILD_PAGE_CHANNELS, REBUILD_RETRY_DELAY, REBUILD_START_DELAY, REBUILD_TIME_PER_ROW,
+};
 use crate::rpc::{propose, to_status};
 
 /// Id of the rows that mark finished buckets.
@@ -41,7 +44,8 @@ pub struct RebuildJob<C = ClusterDataClient> {
     pending_updates: PendingUpdates<C>,
     /// Value of `conversation.on`.
     enabled: bool,
-    /// Allow lists of users are not checked. If this is false, the entries of these lists create the chats of person channels.
+    /// Allow lists of users are not checked. If this is false, the entries of these lists create the chats of person
+    /// channels.
     person_allow_list_off: bool,
     progress: Arc<Mutex<Progress>>,
     wake: Arc<Notify>,
@@ -81,7 +85,10 @@ impl<C: ClusterClient> RebuildJob<C> {
             return Err(with_code(Code::Rejected, "conversation.on is false: no conversations are made"));
         }
         if !self.pending_updates.is_enabled(deadline).await? {
-            return Err(with_code(Code::NotReady, "conversations are made some minutes after the upgrade from a version without them"));
+            return Err(with_code(
+                Code::NotReady,
+                "conversations are made some minutes after the upgrade from a version without them",
+            ));
         }
         let owned = self.pending_updates.owned_buckets();
         self.set_markers(&owned.iter().copied().collect::<Vec<_>>(), false).await?;
@@ -107,7 +114,8 @@ impl<C: ClusterClient> RebuildJob<C> {
         }
     }
 
-    /// Creates missing conversations in the buckets that are not marked as finished; `None`: the attempt failed and must be retried.
+    /// Creates missing conversations in the buckets that are not marked as finished; `None`: the attempt failed and
+    /// must be retried.
     async fn rebuild_all(&self, owned: &BTreeSet<u16>) -> Option<()> {
         let result = self.try_rebuild_all(owned).await;
         result.inspect_err(|err| tracing::debug!(%err, "conversations are not rebuilt yet")).ok()
@@ -121,7 +129,8 @@ impl<C: ClusterClient> RebuildJob<C> {
         }
         let marker_query = |bucket: &u16| pb::Query { of: Some(Of::Row(marker_key(*bucket))) };
         let markers = cluster.lookup(owned.iter().map(marker_query).collect()).await.map_err(|err| to_status(&err))?;
-        let (marked, remaining): (Vec<_>, Vec<_>) = owned.iter().copied().zip(markers).partition(|(_, response)| response.value.is_some());
+        let (marked, remaining): (Vec<_>, Vec<_>) =
+            owned.iter().copied().zip(markers).partition(|(_, response)| response.value.is_some());
         if !self.enabled {
             // Remove the marks, so that the missing conversations are created when `conversation.on` is true again.
             let marked: Vec<u16> = marked.into_iter().map(|(bucket, _)| bucket).collect();
@@ -153,22 +162,36 @@ impl<C: ClusterClient> RebuildJob<C> {
             true => Change::Put(pb::PutRow { key: Some(marker_key(*bucket)), value: vec![1] }),
             false => Change::Delete(marker_key(*bucket)),
         };
-        let commands = buckets.iter().map(|bucket| pb::Command { routing_id: MARKER_ROW_ID.to_owned(), change: Some(change(bucket)) });
+        let commands = buckets
+            .iter()
+            .map(|bucket| pb::Command { routing_id: MARKER_ROW_ID.to_owned(), change: Some(change(bucket)) });
         propose(self.pending_updates.cluster(), commands.collect(), Instant::now() + CONTROL_DEADLINE).await?;
         let mut progress = self.progress.lock();
-        progress.buckets_left = progress.buckets_left.saturating_sub(if is_finished { saturating_u32(buckets.len()) } else { 0 });
+        progress.buckets_left =
+            progress.buckets_left.saturating_sub(if is_finished { saturating_u32(buckets.len()) } else { 0 });
         Ok(())
     }
 
     async fn rebuild_bucket(&self, bucket: u16, pending_sleep: &mut Duration) -> Result<(), Status> {
         let mut after = Vec::new();
         loop {
-            let request = pb::ChannelsRequest { bucket: bucket.into(), after, limit: REBUILD_PAGE_CHANNELS, ..Default::default() };
+            let request = pb::ChannelsRequest {
+                bucket: bucket.into(),
+                after,
+                limit: REBUILD_PAGE_CHANNELS,
+                ..Default::default()
+            };
             let page = self.pending_updates.cluster().list_channels(request).await.map_err(|err| to_status(&err))?;
             let is_person = |channel: &pb::ChannelRef| rules::channel_type(channel) == ChannelType::PERSON;
             let (person_channels, others): (Vec<_>, Vec<_>) = page.channels.into_iter().partition(is_person);
             let start = Instant::now();
-            self.throttle(person_channels.len(), self.rebuild_person_channels(&person_channels).await?, start, pending_sleep).await;
+            self.throttle(
+                person_channels.len(),
+                self.rebuild_person_channels(&person_channels).await?,
+                start,
+                pending_sleep,
+            )
+            .await;
             for channel in &others {
                 let start = Instant::now();
                 self.throttle(1, self.rebuild_channel(bucket, channel).await?, start, pending_sleep).await;
@@ -180,8 +203,8 @@ impl<C: ClusterClient> RebuildJob<C> {
         }
     }
 
-    /// Counts what was done since `start`, then pauses. The job uses at most half of the time, and creates at most one conversation per
-    /// [`REBUILD_TIME_PER_ROW`], so that messages come first.
+    /// Counts what was done since `start`, then pauses. The job uses at most half of the time, and creates at most one
+    /// conversation per [`REBUILD_TIME_PER_ROW`], so that messages come first.
     async fn throttle(&self, channels: usize, rows: u32, start: Instant, pending_sleep: &mut Duration) {
         {
             let mut progress = self.progress.lock();
@@ -194,17 +217,24 @@ impl<C: ClusterClient> RebuildJob<C> {
         }
     }
 
-    /// Creates missing conversations of person channels. No change of lists removes these, so no lock is needed. Returns the number of
-    /// conversations.
+    /// Creates missing conversations of person channels. No change of lists removes these, so no lock is needed.
+    /// Returns the number of conversations.
     async fn rebuild_person_channels(&self, channels: &[pb::ChannelRef]) -> Result<u32, Status> {
         if channels.is_empty() {
             return Ok(0);
         }
         let seqs = last_seqs(self.pending_updates.cluster(), channels).await.map_err(|err| to_status(&err))?;
-        let mut expected: Vec<ExpectedConversation<'_>> =
-            channels.iter().zip(seqs).flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs)).collect();
+        let mut expected: Vec<ExpectedConversation<'_>> = channels
+            .iter()
+            .zip(seqs)
+            .flat_map(|(channel, seqs)| ExpectedConversation::for_participants(channel, seqs))
+            .collect();
         if !self.person_allow_list_off {
-            let result = self.pending_updates.cluster().lookup(expected.iter().map(ExpectedConversation::allow_list_query).collect()).await;
+            let result = self
+                .pending_updates
+                .cluster()
+                .lookup(expected.iter().map(ExpectedConversation::allow_list_query).collect())
+                .await;
             let mut responses = result.map_err(|err| to_status(&err))?.into_iter();
             expected.retain_mut(|expected| {
                 if responses.next().is_none_or(|response| response.number == 0) {
@@ -216,19 +246,24 @@ impl<C: ClusterClient> RebuildJob<C> {
         self.create_missing(&expected).await
     }
 
-    /// Creates missing conversations of one channel. It holds the lock on the bucket, so that no list changes meanwhile. Returns the number of
-    /// conversations.
+    /// Creates missing conversations of one channel. It holds the lock on the bucket, so that no list changes
+    /// meanwhile. Returns the number of conversations.
     async fn rebuild_channel(&self, bucket: u16, channel: &pb::ChannelRef) -> Result<u32, Status> {
         let cluster = self.pending_updates.cluster();
-        let _guard =
-            self.pending_updates.begin_change(Bucket::from_index(bucket).unwrap_or_default(), Instant::now() + CONTROL_DEADLINE).await?;
+        let _guard = self
+            .pending_updates
+            .begin_change(Bucket::from_index(bucket).unwrap_or_default(), Instant::now() + CONTROL_DEADLINE)
+            .await?;
         let seqs = last_seqs(cluster, std::slice::from_ref(channel)).await.map_err(|err| to_status(&err))?;
         let seqs = seqs.first().copied().unwrap_or_default();
         let mut expected = ExpectedConversation::for_participants(channel, seqs);
         let kinds = rules::kinds_for_members(rules::channel_type(channel));
         if kinds != Kinds::Unspecified {
-            let read_list = |read_list: List| read_members(cluster, pb::ListKey { list: read_list.into(), channel: Some(channel.clone()) });
-            let denied: BTreeSet<String> = read_list(List::Deny).await.map_err(|err| to_status(&err))?.into_iter().collect();
+            let read_list = |read_list: List| {
+                read_members(cluster, pb::ListKey { list: read_list.into(), channel: Some(channel.clone()) })
+            };
+            let denied: BTreeSet<String> =
+                read_list(List::Deny).await.map_err(|err| to_status(&err))?.into_iter().collect();
             let members = read_list(List::Subscribers).await.map_err(|err| to_status(&err))?;
             expected.retain(|participant| !members.contains(&participant.uid));
             let members = members.into_iter().filter(|uid| uid != SYSTEM_UID && !denied.contains(uid));
@@ -241,8 +276,12 @@ impl<C: ClusterClient> RebuildJob<C> {
         let cluster = self.pending_updates.cluster();
         let mut created = 0;
         for chunk in expected.chunks(PROPOSE_COMMANDS_MAX) {
-            let responses = cluster.lookup(chunk.iter().map(ExpectedConversation::query).collect()).await.map_err(|err| to_status(&err))?;
-            let missing = chunk.iter().zip(responses).filter(|(expected, response)| is_missing(response, expected.kinds));
+            let responses = cluster
+                .lookup(chunk.iter().map(ExpectedConversation::query).collect())
+                .await
+                .map_err(|err| to_status(&err))?;
+            let missing =
+                chunk.iter().zip(responses).filter(|(expected, response)| is_missing(response, expected.kinds));
             let changes: Vec<pb::Command> = missing.map(|(expected, _)| expected.to_command()).collect();
             created += saturating_u32(changes.len());
             apply_changes(cluster, &changes, Instant::now() + CONTROL_DEADLINE).await?;
@@ -261,15 +300,21 @@ struct ExpectedConversation<'a> {
 }
 
 impl<'a> ExpectedConversation<'a> {
-    /// Conversations of the users whose uids are part of the channel id. The chat and the command log count only if they have messages.
+    /// Conversations of the users whose uids are part of the channel id. The chat and the command log count only if
+    /// they have messages.
     fn for_participants(channel: &'a pb::ChannelRef, last_seqs: (u32, u32)) -> Vec<Self> {
         let command_log_id = format!("{}{CMD_SUFFIX}", channel.id);
         let mut expected: Vec<Self> = Vec::new();
-        for (id, _) in [(&channel.id, last_seqs.0), (&command_log_id, last_seqs.1)].into_iter().filter(|(_, last_seq)| *last_seq > 0) {
+        for (id, _) in [(&channel.id, last_seqs.0), (&command_log_id, last_seqs.1)]
+            .into_iter()
+            .filter(|(_, last_seq)| *last_seq > 0)
+        {
             for uid in rules::participants(rules::channel_type(channel), id, true) {
                 match expected.iter_mut().find(|other| other.uid == uid) {
                     Some(other) => other.kinds = Kinds::Both,
-                    None => expected.push(Self { uid: uid.to_owned(), channel, kinds: rules::kinds_for_log(id), last_seqs }),
+                    None => {
+                        expected.push(Self { uid: uid.to_owned(), channel, kinds: rules::kinds_for_log(id), last_seqs })
+                    }
                 }
             }
         }
@@ -279,12 +324,18 @@ impl<'a> ExpectedConversation<'a> {
     /// Query whether the user is on the allow list of the other user in the chat.
     fn allow_list_query(&self) -> pb::Query {
         let id = person_peer(&self.channel.id, &self.uid).unwrap_or_default().to_owned();
-        let list = pb::ListKey { list: List::Allow.into(), channel: Some(pb::ChannelRef { id, r#type: self.channel.r#type }) };
+        let list =
+            pb::ListKey { list: List::Allow.into(), channel: Some(pb::ChannelRef { id, r#type: self.channel.r#type }) };
         pb::Query { of: Some(Of::Contains(pb::MemberKey { list: Some(list), member: self.uid.clone() })) }
     }
 
     fn query(&self) -> pb::Query {
-        pb::Query { of: Some(Of::Conversation(pb::ConversationKey { uid: self.uid.clone(), channel: Some(self.channel.clone()) })) }
+        pb::Query {
+            of: Some(Of::Conversation(pb::ConversationKey {
+                uid: self.uid.clone(),
+                channel: Some(self.channel.clone()),
+            })),
+        }
     }
 
     fn to_command(&self) -> pb::Command {
@@ -297,7 +348,8 @@ impl<'a> ExpectedConversation<'a> {
 /// True when the user lacks a conversation of these kinds.
 fn is_missing(response: &pb::Answer, kinds: Kinds) -> bool {
     let expected = i32::from(kinds);
-    response.error.is_none() && response.conversation.as_ref().is_none_or(|existing| existing.kinds & expected != expected)
+    response.error.is_none()
+        && response.conversation.as_ref().is_none_or(|existing| existing.kinds & expected != expected)
 }
 
 fn marker_key(bucket: u16) -> pb::RowKey {

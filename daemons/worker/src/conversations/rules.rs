@@ -1,5 +1,5 @@
-//! Rules for conversations: which ones follow from a change of lists, and which ones the first message of a channel creates
-//! (`docs/protocol/semantics.md` §7.1).
+//! Rules for conversations: which ones follow from a change of lists, and which ones the first message of a channel
+//! creates (`docs/protocol/semantics.md` §7.1).
 
 use smallvec::SmallVec;
 use wk_proto::cluster::v1 as pb;
@@ -8,8 +8,8 @@ use wk_proto::cluster::v1::{How, Kinds, List};
 use wk_types::ChannelType;
 use wk_types::channel::{CMD_SUFFIX, Recipients, SYSTEM_UID, base_id, person_channel_id, recipients};
 
-/// Kinds of conversations that the members of a channel have. Live channels have none. Data channels have no conversation for commands, as in the
-/// original server.
+/// Kinds of conversations that the members of a channel have. Live channels have none. Data channels have no
+/// conversation for commands, as in the original server.
 pub fn kinds_for_members(kind: ChannelType) -> Kinds {
     match kind {
         ChannelType::LIVE => Kinds::Unspecified,
@@ -28,7 +28,8 @@ fn pending_update(command: &pb::Command) -> Option<pb::Owe> {
     let (change, is_add) = match command.change.as_ref()? {
         Change::Add(change) => (change, true),
         Change::Remove(change) => (change, false),
-        // Before a member list is cleared, its members are removed. When other lists are cleared, conversations stay as they are.
+        // Before a member list is cleared, its members are removed. When other lists are cleared, conversations stay as
+        // they are.
         _ => return None,
     };
     let list = change.list.as_ref()?;
@@ -45,18 +46,27 @@ fn pending_update(command: &pb::Command) -> Option<pb::Owe> {
     // A member on the deny list still gets the commands of the channel.
     let kinds = if list.list() == List::Deny && is_add { Kinds::Chat } else { Kinds::Unspecified };
     let uids = change.members.clone();
-    (!is_noop).then(|| pb::Owe { channel: Some(channel), how: how.into(), uids, kinds: kinds.into(), ..pb::Owe::default() })
+    (!is_noop).then(|| pb::Owe {
+        channel: Some(channel),
+        how: how.into(),
+        uids,
+        kinds: kinds.into(),
+        ..pb::Owe::default()
+    })
 }
 
-/// Converts a change for feature level 7, which keeps read receipts and hidden history apart from unread counts. `is_member` tells for each of its
-/// users whether they were on the member list before the change; it is needed only for [`How::Join`].
+/// Converts a change for feature level 7, which keeps read receipts and hidden history apart from unread counts.
+/// `is_member` tells for each of its users whether they were on the member list before the change; it is needed only
+/// for [`How::Join`].
 pub fn with_receipts(mut update: pb::Owe, is_member: &[bool]) -> Vec<pb::Owe> {
     match (update.how(), update.kinds()) {
         (How::Join, _) => {
             let mut is_member = is_member.iter();
-            let (staying, entering) = std::mem::take(&mut update.uids).into_iter().partition(|_| is_member.next() == Some(&true));
-            let to_update =
-                |(how, uids): (How, Vec<String>)| (!uids.is_empty()).then(|| pb::Owe { how: how.into(), uids, ..update.clone() });
+            let (staying, entering) =
+                std::mem::take(&mut update.uids).into_iter().partition(|_| is_member.next() == Some(&true));
+            let to_update = |(how, uids): (How, Vec<String>)| {
+                (!uids.is_empty()).then(|| pb::Owe { how: how.into(), uids, ..update.clone() })
+            };
             [(How::Stay, staying), (How::Enter, entering)].into_iter().filter_map(to_update).collect()
         }
         (How::Leave, Kinds::Chat) => vec![pb::Owe { how: How::Suspend.into(), ..update }],
@@ -79,20 +89,33 @@ pub fn to_commands(update: &pb::Owe) -> Vec<pb::Command> {
             }
             channel.id = person_channel_id(&channel.id, uid);
         }
-        let positions = pb::ConversationChange { read, commands: Some(update.last_command), ..pb::ConversationChange::default() };
+        let positions =
+            pb::ConversationChange { read, commands: Some(update.last_command), ..pb::ConversationChange::default() };
         Some(conversation_command(uid, channel, kinds, update.how(), positions))
     })
     .collect()
 }
 
 /// Command that changes one conversation. `positions` has the positions to set.
-pub fn conversation_command(uid: &str, channel: pb::ChannelRef, kinds: Kinds, how: How, positions: pb::ConversationChange) -> pb::Command {
-    let change = pb::ConversationChange { uid: uid.to_owned(), channel: Some(channel), kinds: kinds.into(), how: how.into(), ..positions };
+pub fn conversation_command(
+    uid: &str,
+    channel: pb::ChannelRef,
+    kinds: Kinds,
+    how: How,
+    positions: pb::ConversationChange,
+) -> pb::Command {
+    let change = pb::ConversationChange {
+        uid: uid.to_owned(),
+        channel: Some(channel),
+        kinds: kinds.into(),
+        how: how.into(),
+        ..positions
+    };
     pb::Command { routing_id: uid.to_owned(), change: Some(Change::Conversation(change)) }
 }
 
-/// Users who get their conversation with the first message of a channel, because they are on no member list. For a command log, `id` includes the
-/// suffix.
+/// Users who get their conversation with the first message of a channel, because they are on no member list. For a
+/// command log, `id` includes the suffix.
 pub fn participants(kind: ChannelType, id: &str, person_allow_list_off: bool) -> SmallVec<[&str; 2]> {
     let is_command = id.ends_with(CMD_SUFFIX);
     let creates = match kind {
@@ -116,7 +139,8 @@ pub fn kinds_for_log(id: &str) -> Kinds {
     if id.ends_with(CMD_SUFFIX) { Kinds::Commands } else { Kinds::Chat }
 }
 
-/// Command that creates the conversation of a user whose uid is part of the channel id, unless it exists. Everything up to `read_seq` counts as read.
+/// Command that creates the conversation of a user whose uid is part of the channel id, unless it exists. Everything up
+/// to `read_seq` counts as read.
 pub fn first_message_command(uid: &str, id: &str, kind: ChannelType, read_seq: u32) -> pb::Command {
     let channel = pb::ChannelRef { id: base_id(id).to_owned(), r#type: u32::from(kind.0) };
     let positions = match kinds_for_log(id) {
@@ -139,7 +163,10 @@ mod tests {
         let channel = Some(pb::ChannelRef { id: "u9".into(), r#type: kind.into() });
         let members = uids.iter().map(|uid| (*uid).to_owned()).collect();
         let change = pb::ListChange { list: Some(pb::ListKey { list: list.into(), channel }), members };
-        pb::Command { routing_id: "u9".into(), change: Some(if add { Change::Add(change) } else { Change::Remove(change) }) }
+        pb::Command {
+            routing_id: "u9".into(),
+            change: Some(if add { Change::Add(change) } else { Change::Remove(change) }),
+        }
     }
 
     /// How, kinds, channel, user, and the positions of read messages and commands.
@@ -147,12 +174,18 @@ mod tests {
 
     /// Conversations that follow from a command.
     fn resulting_rows(command: pb::Command) -> Vec<Row> {
-        let updates = pending_updates(&[command]).into_iter().map(|update| pb::Owe { last: 7, last_command: 3, ..update });
+        let updates =
+            pending_updates(&[command]).into_iter().map(|update| pb::Owe { last: 7, last_command: 3, ..update });
         let commands: Vec<pb::Command> = updates.flat_map(|update| to_commands(&update)).collect();
         let row = |command: pb::Command| match command.change {
-            Some(Change::Conversation(change)) if command.routing_id == change.uid => {
-                (change.how(), change.kinds(), change.channel.expect("a channel").id, change.uid, change.read, change.commands)
-            }
+            Some(Change::Conversation(change)) if command.routing_id == change.uid => (
+                change.how(),
+                change.kinds(),
+                change.channel.expect("a channel").id,
+                change.uid,
+                change.read,
+                change.commands,
+            ),
             other => unreachable!("{other:?}"),
         };
         commands.into_iter().map(row).collect()
@@ -161,15 +194,30 @@ mod tests {
     #[test]
     fn list_changes_create_and_remove_conversations() {
         let single_row = |how, kinds, id: &str, read| vec![(how, kinds, id.to_owned(), "u1".to_owned(), read, Some(3))];
-        assert_eq!(resulting_rows(list_command(List::Subscribers, 2, true, &["u1"])), single_row(How::Join, Kinds::Both, "u9", Some(7)));
-        assert_eq!(resulting_rows(list_command(List::Subscribers, 7, true, &["u1"])), single_row(How::Join, Kinds::Chat, "u9", Some(7)));
+        assert_eq!(
+            resulting_rows(list_command(List::Subscribers, 2, true, &["u1"])),
+            single_row(How::Join, Kinds::Both, "u9", Some(7))
+        );
+        assert_eq!(
+            resulting_rows(list_command(List::Subscribers, 7, true, &["u1"])),
+            single_row(How::Join, Kinds::Chat, "u9", Some(7))
+        );
         assert_eq!(
             resulting_rows(list_command(List::Subscribers, 8, true, &["u1"])),
             single_row(How::Join, Kinds::Commands, "u9", Some(7))
         );
-        assert_eq!(resulting_rows(list_command(List::Subscribers, 2, false, &["u1"])), single_row(How::Leave, Kinds::Both, "u9", None));
-        assert_eq!(resulting_rows(list_command(List::Deny, 2, true, &["u1"])), single_row(How::Leave, Kinds::Chat, "u9", None));
-        assert_eq!(resulting_rows(list_command(List::Deny, 2, false, &["u1"])), single_row(How::IfMissing, Kinds::Both, "u9", None));
+        assert_eq!(
+            resulting_rows(list_command(List::Subscribers, 2, false, &["u1"])),
+            single_row(How::Leave, Kinds::Both, "u9", None)
+        );
+        assert_eq!(
+            resulting_rows(list_command(List::Deny, 2, true, &["u1"])),
+            single_row(How::Leave, Kinds::Chat, "u9", None)
+        );
+        assert_eq!(
+            resulting_rows(list_command(List::Deny, 2, false, &["u1"])),
+            single_row(How::IfMissing, Kinds::Both, "u9", None)
+        );
         let pair = person_channel_id("u1", "u9");
         assert_eq!(
             resulting_rows(list_command(List::Allow, 1, true, &["u1", "u9", SYSTEM_UID])),
@@ -192,8 +240,14 @@ mod tests {
     fn participants_are_derived_from_channel_id() {
         let uids_for = |kind, id| participants(ChannelType(kind), id, true).join(",");
         assert_eq!((uids_for(1, "u2@u1"), uids_for(1, "u2@u1____cmd")), ("u2,u1".into(), "u2,u1".into()));
-        assert_eq!((uids_for(1, "u1@____system"), uids_for(1, "u1@u1"), uids_for(1, "odd")), ("u1".into(), "u1".into(), String::new()));
-        assert_eq!((uids_for(3, "v|shop"), uids_for(3, "v|shop____cmd"), uids_for(3, "shop")), ("v".into(), "v".into(), String::new()));
+        assert_eq!(
+            (uids_for(1, "u1@____system"), uids_for(1, "u1@u1"), uids_for(1, "odd")),
+            ("u1".into(), "u1".into(), String::new())
+        );
+        assert_eq!(
+            (uids_for(3, "v|shop"), uids_for(3, "v|shop____cmd"), uids_for(3, "shop")),
+            ("v".into(), "v".into(), String::new())
+        );
         assert_eq!((uids_for(10, "v"), uids_for(10, "v____cmd")), (String::new(), "v".into()));
         assert_eq!((uids_for(11, "u1@bot"), uids_for(11, "u1@bot____cmd")), (String::new(), "u1,bot".into()));
         assert_eq!((uids_for(2, "g____cmd"), uids_for(8, "t____cmd")), (String::new(), String::new()));

@@ -1,5 +1,5 @@
-//! Tests random sequences of list changes. The simulated network is slow and loses requests and responses, and the owner of the channels crashes. In
-//! the end each user has the conversations that follow from the last answered change.
+//! Tests random sequences of list changes. The simulated network is slow and loses requests and responses, and the
+//! owner of the channels crashes. In the end each user has the conversations that follow from the last answered change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,9 +68,11 @@ impl ClusterState {
                 Change::Remove(change) => {
                     self.lists.entry(list(&change.list)).or_default().retain(|uid| !change.members.contains(uid));
                 }
-                Change::Owe(update) => {
-                    self.pending_updates.entry((update.channel.clone().expect("a channel").id, self.index)).or_default().push(update)
-                }
+                Change::Owe(update) => self
+                    .pending_updates
+                    .entry((update.channel.clone().expect("a channel").id, self.index))
+                    .or_default()
+                    .push(update),
                 Change::Paid(key) => {
                     let id = key.channel.expect("a channel").id;
                     self.pending_updates.retain(|(channel, index), _| *channel != id || *index > key.index);
@@ -117,7 +119,9 @@ impl ClusterState {
                 let index = u64::from(members.is_some_and(|members| members.contains(&key.member)));
                 pb::Answer { number: index, ..pb::Answer::default() }
             }
-            Of::Row(key) => pb::Answer { value: self.rebuild_markers.contains(&key.sub).then(|| vec![1]), ..pb::Answer::default() },
+            Of::Row(key) => {
+                pb::Answer { value: self.rebuild_markers.contains(&key.sub).then(|| vec![1]), ..pb::Answer::default() }
+            }
             other => unreachable!("{other:?}"),
         }
     }
@@ -169,7 +173,9 @@ impl ClusterClient for FakeCluster {
             let is_requested = |id: &str| buckets.binary_search(&u32::from(Bucket::for_key(id).index())).is_ok();
             let matching = state.pending_updates.iter().filter(|((id, _), _)| is_requested(id));
             matching
-                .flat_map(|((_, index), updates)| updates.iter().map(|update| pb::Owed { index: *index, owe: Some(update.clone()) }))
+                .flat_map(|((_, index), updates)| {
+                    updates.iter().map(|update| pb::Owed { index: *index, owe: Some(update.clone()) })
+                })
                 .collect()
         };
         Ok(pb::OwedReply { owed: self.call(found).await?, more: false })
@@ -178,7 +184,8 @@ impl ClusterClient for FakeCluster {
     async fn list_channels(&self, request: pb::ChannelsRequest) -> Result<pb::ChannelsReply, CallError> {
         let channels = |state: &mut ClusterState| {
             let logs = state.last_seqs.keys().map(|(id, kind)| (wk_types::channel::base_id(id).to_owned(), *kind));
-            let all: BTreeSet<(String, u32)> = logs.chain(state.lists.keys().map(|(_, id)| (id.clone(), GROUP))).collect();
+            let all: BTreeSet<(String, u32)> =
+                logs.chain(state.lists.keys().map(|(_, id)| (id.clone(), GROUP))).collect();
             let matching = all.into_iter().filter(|(id, _)| u32::from(Bucket::for_key(id).index()) == request.bucket);
             matching.map(|(id, kind)| pb::ChannelRef { id, r#type: kind }).collect()
         };
@@ -199,12 +206,14 @@ impl Action {
     fn command(self, uid: &str, group: &str) -> pb::Command {
         let list = if matches!(self, Self::Add | Self::Remove) { List::Subscribers } else { List::Deny };
         let channel = Some(pb::ChannelRef { id: group.to_owned(), r#type: GROUP });
-        let change = pb::ListChange { list: Some(pb::ListKey { list: list.into(), channel }), members: vec![uid.to_owned()] };
+        let change =
+            pb::ListChange { list: Some(pb::ListKey { list: list.into(), channel }), members: vec![uid.to_owned()] };
         let change = if matches!(self, Self::Add | Self::Deny) { Change::Add(change) } else { Change::Remove(change) };
         pb::Command { routing_id: group.to_owned(), change: Some(change) }
     }
 
-    /// Lowest and highest possible position of the user after this action. `last_seqs`: the group's last sequence before and after.
+    /// Lowest and highest possible position of the user after this action. `last_seqs`: the group's last sequence
+    /// before and after.
     fn expected_range(self, before: Option<(u64, u64)>, last_seqs: (u64, u64)) -> Option<(u64, u64)> {
         match self {
             Self::Add => before.map_or(Some(last_seqs), |old| Some((old.0.max(last_seqs.0), old.1.max(last_seqs.1)))),
@@ -229,8 +238,13 @@ impl Owner {
         Self { cluster, table, bug, process }
     }
 
-    fn start(cluster: &FakeCluster, table: &TableWatch, bug: Option<Bug>) -> (PendingUpdates<FakeCluster>, JoinSet<()>) {
-        let updates = PendingUpdates::new(INSTANCE, cluster.clone(), table.clone(), ChangeTracker::default(), true, bug);
+    fn start(
+        cluster: &FakeCluster,
+        table: &TableWatch,
+        bug: Option<Bug>,
+    ) -> (PendingUpdates<FakeCluster>, JoinSet<()>) {
+        let updates =
+            PendingUpdates::new(INSTANCE, cluster.clone(), table.clone(), ChangeTracker::default(), true, bug);
         let mut tasks = JoinSet::new();
         tasks.spawn(updates.clone().run());
         (updates, tasks)
@@ -270,7 +284,8 @@ struct History {
 }
 
 fn history() -> impl Strategy<Value = History> {
-    let action = prop_oneof![3 => Just(Action::Add), 2 => Just(Action::Remove), 1 => Just(Action::Deny), 1 => Just(Action::Allow)];
+    let action = prop_oneof![3 => Just(Action::Add), 2 => Just(Action::Remove), 1 => Just(Action::Deny),
+        1 => Just(Action::Allow)];
     let user = proptest::collection::vec((0..GROUPS.len(), action), 1..6);
     let crash_delays_ms = proptest::collection::vec(1_u64..150, 0..8);
     let all = (1_u64.., proptest::collection::vec(user, 1..4), any::<bool>(), crash_delays_ms);
@@ -278,7 +293,8 @@ fn history() -> impl Strategy<Value = History> {
 }
 
 fn table() -> (watch::Sender<Arc<Table>>, TableWatch) {
-    let pools = vec![node::PoolSlots { daemon: INSTANCE.daemon.to_string(), slots: vec![0], ..node::PoolSlots::default() }];
+    let pools =
+        vec![node::PoolSlots { daemon: INSTANCE.daemon.to_string(), slots: vec![0], ..node::PoolSlots::default() }];
     let table = Table::from(node::Table { epoch: 1, pools, ..node::Table::default() });
     let (sender, receiver) = watch::channel(Arc::new(table));
     (sender, TableWatch::from_channel(receiver))
@@ -295,20 +311,29 @@ fn last_seq(cluster: &FakeCluster, group: &str) -> u64 {
 }
 
 /// Changes lists without repeating what fails.
-async fn backend_without_retries(owner: Owner, uid: String, actions: Vec<(usize, Action)>) -> Vec<(String, String, Option<(u64, u64)>)> {
+async fn backend_without_retries(
+    owner: Owner,
+    uid: String,
+    actions: Vec<(usize, Action)>,
+) -> Vec<(String, String, Option<(u64, u64)>)> {
     for (group, action) in actions.into_iter().filter(|(_, action)| matches!(action, Action::Add | Action::Remove)) {
         owner.attempt(action.command(&uid, GROUPS[group])).await;
     }
     // Wait for the requests in flight. Afterwards, exactly the members must have a conversation.
     sleep(Duration::from_secs(1)).await;
-    let members =
-        |group: &str| owner.cluster.0.lock().lists.get(&(List::Subscribers.into(), group.to_owned())).cloned().unwrap_or_default();
+    let members = |group: &str| {
+        owner.cluster.0.lock().lists.get(&(List::Subscribers.into(), group.to_owned())).cloned().unwrap_or_default()
+    };
     let row = |group: &&str| (uid.clone(), (*group).to_owned(), members(group).contains(&uid).then_some((0, u64::MAX)));
     GROUPS.iter().map(row).collect()
 }
 
 /// Changes lists, and returns the conversations that each user should have once everything is answered.
-async fn backend_with_retries(owner: Owner, uid: String, actions: Vec<(usize, Action)>) -> Vec<(String, String, Option<(u64, u64)>)> {
+async fn backend_with_retries(
+    owner: Owner,
+    uid: String,
+    actions: Vec<(usize, Action)>,
+) -> Vec<(String, String, Option<(u64, u64)>)> {
     let mut expected = [None; GROUPS.len()];
     for (group, action) in actions {
         let before = last_seq(&owner.cluster, GROUPS[group]);
@@ -384,8 +409,13 @@ proptest! {
 #[test]
 fn detects_change_without_pending_update() {
     let (mut runner, histories) = (TestRunner::deterministic(), history());
-    let fails =
-        |_| simulated(run_history(histories.new_tree(&mut runner).expect("a history").current(), Some(Bug::NoPendingUpdate))).is_err();
+    let fails = |_| {
+        simulated(run_history(
+            histories.new_tree(&mut runner).expect("a history").current(),
+            Some(Bug::NoPendingUpdate),
+        ))
+        .is_err()
+    };
     assert!((0..500).any(fails));
 }
 
@@ -404,7 +434,11 @@ fn rebuild_creates_missing_conversations_once() {
         let cluster = FakeCluster::default();
         {
             let mut state = cluster.0.lock();
-            state.last_seqs.extend([(("g1".to_owned(), GROUP), 9), (("g1____cmd".to_owned(), GROUP), 4), (("u2@u1".to_owned(), 1), 5)]);
+            state.last_seqs.extend([
+                (("g1".to_owned(), GROUP), 9),
+                (("g1____cmd".to_owned(), GROUP), 4),
+                (("u2@u1".to_owned(), 1), 5),
+            ]);
             let members = ["u1", "u2", "u3"].map(str::to_owned);
             state.lists.insert((List::Subscribers.into(), "g1".into()), members.into());
             state.lists.insert((List::Deny.into(), "g1".into()), BTreeSet::from(["u3".to_owned()]));
@@ -415,8 +449,14 @@ fn rebuild_creates_missing_conversations_once() {
         let rebuild = RebuildJob::new(updates, true, true);
         let job = tokio::spawn(rebuild.clone().run(table));
         assert_eq!(wait_for_rebuild(&rebuild, &cluster).await, 3);
-        let rows: Vec<_> =
-            cluster.0.lock().conversations.clone().into_iter().map(|((uid, id), row)| format!("{uid} {id} {row:?}")).collect();
+        let rows: Vec<_> = cluster
+            .0
+            .lock()
+            .conversations
+            .clone()
+            .into_iter()
+            .map(|((uid, id), row)| format!("{uid} {id} {row:?}"))
+            .collect();
         assert_eq!(rows, ["u1 g1 (3, 9, 4)", "u1 u2@u1 (1, 5, 0)", "u2 g1 (3, 1, 0)", "u2 u2@u1 (1, 5, 0)"]);
         assert_eq!((rebuild.progress().buckets_left, rebuild.progress().channels), (0, 2));
         // A second run on request changes nothing.
@@ -434,15 +474,25 @@ fn rebuild_respects_person_allow_lists() {
         let cluster = FakeCluster::default();
         {
             let mut state = cluster.0.lock();
-            state.last_seqs.extend([(("u2@u1".to_owned(), 1), 5), (("u3@u1".to_owned(), 1), 5), (("u3@u1____cmd".to_owned(), 1), 2)]);
+            state.last_seqs.extend([
+                (("u2@u1".to_owned(), 1), 5),
+                (("u3@u1".to_owned(), 1), 5),
+                (("u3@u1____cmd".to_owned(), 1), 2),
+            ]);
             state.lists.insert((List::Allow.into(), "u1".into()), BTreeSet::from(["u2".to_owned()]));
         }
         let owner = Owner::new(cluster.clone(), table.clone(), None);
         let rebuild = RebuildJob::new(owner.process.lock().0.clone(), true, false);
         let job = tokio::spawn(rebuild.clone().run(table));
         assert_eq!(wait_for_rebuild(&rebuild, &cluster).await, 3);
-        let rows: Vec<_> =
-            cluster.0.lock().conversations.clone().into_iter().map(|((uid, id), row)| format!("{uid} {id} {row:?}")).collect();
+        let rows: Vec<_> = cluster
+            .0
+            .lock()
+            .conversations
+            .clone()
+            .into_iter()
+            .map(|((uid, id), row)| format!("{uid} {id} {row:?}"))
+            .collect();
         assert_eq!(rows, ["u1 u3@u1 (2, 5, 2)", "u2 u2@u1 (1, 5, 0)", "u3 u3@u1 (2, 5, 2)"]);
         job.abort();
     });

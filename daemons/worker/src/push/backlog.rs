@@ -1,7 +1,7 @@
 //! Items for gateways of other nodes whose links are full. They wait here, so that all other clients do not have to.
 //!
-//! Each gateway has its own queue. While the queue is not empty, new items for this gateway go to its end. So a client gets everything in order,
-//! until its connection ends.
+//! Each gateway has its own queue. While the queue is not empty, new items for this gateway go to its end. So a client
+//! gets everything in order, until its connection ends.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,7 +17,8 @@ use crate::limits::BACKLOG_BYTES_MAX;
 #[derive(Debug, PartialEq, Eq)]
 pub struct DeferredConn {
     pub conn: ConnId,
-    /// User of the connection, if it has level master and its app runs. If the item does not reach the user, the backend may have to be told.
+    /// User of the connection, if it has level master and its app runs. If the item does not reach the user, the
+    /// backend may have to be told.
     pub master_uid: Option<Arc<str>>,
 }
 
@@ -63,7 +64,8 @@ impl Backlog {
         deferred_item
     }
 
-    /// Sets the gateways for which the next new item has to wait: those whose links are full, and those that have older items in their queue.
+    /// Sets the gateways for which the next new item has to wait: those whose links are full, and those that have older
+    /// items in their queue.
     pub fn set_blocked(&mut self, full: Vec<ProcessAddr>) {
         self.blocked = full;
         self.blocked.extend(self.queues.keys());
@@ -105,7 +107,8 @@ impl Backlog {
         queued
     }
 
-    /// True when no more items fit. Then all clients wait for the slowest gateway, until it has capacity or its node is given up.
+    /// True when no more items fit. Then all clients wait for the slowest gateway, until it has capacity or its node is
+    /// given up.
     pub fn is_full(&self) -> bool {
         self.bytes >= BACKLOG_BYTES_MAX
     }

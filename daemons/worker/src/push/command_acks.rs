@@ -1,8 +1,8 @@
-//! Tracks the command messages that a device of level master has confirmed with a RECVACK. A confirmation advances the user's position in the command
-//! log (`docs/protocol/semantics.md` §9).
+//! Tracks the command messages that a device of level master has confirmed with a RECVACK. A confirmation advances the
+//! user's position in the command log (`docs/protocol/semantics.md` §9).
 //!
-//! Each connection remembers its last commands, even after their resends have ended. Confirmations are batched and written once for each user
-//! and log. If a crash loses them, the user gets these commands again, with the same ids.
+//! Each connection remembers its last commands, even after their resends have ended. Confirmations are batched and
+//! written once for each user and log. If a crash loses them, the user gets these commands again, with the same ids.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -82,7 +82,8 @@ pub struct CommandAcks {
 }
 
 impl CommandAcks {
-    /// Records a command that a user has confirmed. Above [`COMMAND_ACKS_MAX`] it is not recorded, and the user gets the command again.
+    /// Records a command that a user has confirmed. Above [`COMMAND_ACKS_MAX`] it is not recorded, and the user gets
+    /// the command again.
     pub fn add(&mut self, uid: &Arc<str>, command: Command) {
         self.advance((Arc::clone(uid), command.log), command.seq);
     }
@@ -117,12 +118,14 @@ impl CommandAcks {
     }
 }
 
-/// Command that moves the position in a conversation. A user who has left the channel does not get the conversation back.
+/// Command that moves the position in a conversation. A user who has left the channel does not get the conversation
+/// back.
 pub fn to_cluster_command(((uid, log), seq): &(CursorKey, u32)) -> pb::Command {
     let channel = pb::ChannelRef { id: base_id(&log.id).to_owned(), r#type: u32::from(log.kind.0) };
     let positions = match rules::kinds_for_log(&log.id) {
         Kinds::Commands => pb::ConversationChange { commands: Some(*seq), ..pb::ConversationChange::default() },
-        // COMPAT: a client may send a command into the chat itself. Confirming it marks the chat as read up to this command.
+        // COMPAT: a client may send a command into the chat itself. Confirming it marks the chat as read up to this
+        // command.
         _ => pb::ConversationChange { read: Some(*seq), ..pb::ConversationChange::default() },
     };
     rules::conversation_command(uid, channel, Kinds::Unspecified, How::IfPresent, positions)
@@ -161,7 +164,9 @@ mod tests {
         let mut due = acks.take_due(1_000 + COMMAND_ACK_BATCH_MS).expect("a second has passed");
         due.sort_unstable();
         let row = |command: pb::Command| match command.change {
-            Some(pb::command::Change::Conversation(c)) => (c.how(), c.channel.expect("a channel").id, c.read, c.commands),
+            Some(pb::command::Change::Conversation(c)) => {
+                (c.how(), c.channel.expect("a channel").id, c.read, c.commands)
+            }
             other => unreachable!("{other:?}"),
         };
         let rows: Vec<_> = due.iter().map(to_cluster_command).map(row).collect();

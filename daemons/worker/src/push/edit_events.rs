@@ -16,7 +16,12 @@ impl PushWorker {
             _ if !self.sessions.has_edit_subscribers() => {}
             Ok(edit) if edit.channel_type == ChannelType::PERSON => {
                 for uid in edit.receivers.iter() {
-                    self.send_edit_event(&edit, person_peer(edit.channel_id, uid).unwrap_or(edit.channel_id), [uid], output);
+                    self.send_edit_event(
+                        &edit,
+                        person_peer(edit.channel_id, uid).unwrap_or(edit.channel_id),
+                        [uid],
+                        output,
+                    );
                 }
             }
             Ok(edit) => self.send_edit_event(&edit, edit.channel_id, edit.receivers.iter(), output),
@@ -44,8 +49,10 @@ impl PushWorker {
         let event = Event { id: &id, kind: "message_updated", timestamp: edit.updated_at_ms, data: data.as_bytes() };
         for uid in uids {
             for index in self.sessions.user_conns(uid) {
-                // If the link to a gateway is full, the notice is dropped: clients also ask for edits when a chat is opened.
-                if self.sessions.conn_mut(index).is_some_and(|conn| conn.wants_edits && !self.backlog.is_blocked(conn)) {
+                // If the link to a gateway is full, the notice is dropped: clients also ask for edits when a chat is
+                // opened.
+                if self.sessions.conn_mut(index).is_some_and(|conn| conn.wants_edits && !self.backlog.is_blocked(conn))
+                {
                     self.add_event(index, &event);
                 }
             }

@@ -39,11 +39,15 @@ impl PushWorker {
 
     fn add_or_defer_event(&mut self, index: usize, event: &EventOut<'_>) {
         if self.sessions.conn_mut(index).is_some_and(|conn| !self.backlog.defer_if_blocked(conn)) {
-            self.add_event(index, &Event { id: event.id, kind: event.kind, timestamp: event.occurred_at_ms, data: event.data });
+            self.add_event(
+                index,
+                &Event { id: event.id, kind: event.kind, timestamp: event.occurred_at_ms, data: event.data },
+            );
         }
     }
 
-    /// Adds an EVENT for a connection, unless its client does not support EVENTs, or the EVENT does not fit into a frame.
+    /// Adds an EVENT for a connection, unless its client does not support EVENTs, or the EVENT does not fit into a
+    /// frame.
     pub(super) fn add_event(&mut self, index: usize, event: &Event<'_>) {
         let Some(conn) = self.sessions.conn_mut(index) else { return };
         if !conn.json && !conn.version.has_event() {

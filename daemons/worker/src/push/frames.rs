@@ -1,5 +1,5 @@
-//! Frames for the receivers of one item. Connections that need the same bytes share a frame: it is encoded once, and each gateway gets it once
-//! with the list of its connections.
+//! Frames for the receivers of one item. Connections that need the same bytes share a frame: it is encoded once, and
+//! each gateway gets it once with the list of its connections.
 
 use bytes::Bytes;
 use wk_link::item::Encoder;
@@ -59,7 +59,8 @@ pub struct FrameBatch {
 }
 
 impl FrameBatch {
-    /// Adds a connection. `encode` writes the frame, if no connection before needed the same one. Returns the size of the frame.
+    /// Adds a connection. `encode` writes the frame, if no connection before needed the same one. Returns the size of
+    /// the frame.
     ///
     /// # Errors
     /// The frame cannot be encoded. Then the connection gets nothing.
@@ -70,7 +71,8 @@ impl FrameBatch {
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), EncodeError>,
     ) -> Result<usize, EncodeError> {
         let Conn { version, json, snake_case, .. } = *conn;
-        let key = FrameKey { gateway: conn.gateway.addr, version, json, snake_case, encrypted: conn.keys.is_some(), view };
+        let key =
+            FrameKey { gateway: conn.gateway.addr, version, json, snake_case, encrypted: conn.keys.is_some(), view };
         let existing = self.frames.iter().enumerate().find(|(_, (existing, _))| *existing == key);
         let (frame_index, frame_bytes) = match existing {
             Some((frame_index, (_, frame_bytes))) => (frame_index, frame_bytes.len()),
@@ -85,11 +87,13 @@ impl FrameBatch {
         Ok(frame_bytes)
     }
 
-    /// Sends all frames. Returns the number of items sent. For each item, `token` is reported when its gateway has received the item.
+    /// Sends all frames. Returns the number of items sent. For each item, `token` is reported when its gateway has
+    /// received the item.
     pub fn send(&mut self, token: u64, output: &mut impl Output) -> u32 {
         let mut items = 0;
         self.targets.sort_unstable_by_key(|target| target.frame_index);
-        for (target, (_, frame_index)) in self.targets.chunk_by(|a, b| a.frame_index == b.frame_index).zip(&self.frames) {
+        for (target, (_, frame_index)) in self.targets.chunk_by(|a, b| a.frame_index == b.frame_index).zip(&self.frames)
+        {
             for chunk in target.chunks((FAN_OUT_ITEM_BYTES_MAX / frame_index.len().max(1)).max(1)) {
                 output.send_frame(chunk, frame_index, token);
                 items += 1;

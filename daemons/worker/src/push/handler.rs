@@ -38,7 +38,8 @@ pub trait Output {
     fn end_item(&mut self);
     /// Settles an item whose outcome would survive a crash of this process.
     fn settle(&mut self, origin: Origin);
-    /// Sends a frame to connections of one gateway. `token` is returned when the gateway has received it; 0: nothing waits for that.
+    /// Sends a frame to connections of one gateway. `token` is returned when the gateway has received it; 0: nothing
+    /// waits for that.
     fn send_frame(&mut self, targets: &[Target], frame: &[u8], token: u64);
     /// Sends a frame again that a client has not acknowledged.
     fn resend(&mut self, target: Target, frame: &[u8]) {
@@ -46,9 +47,11 @@ pub trait Output {
     }
     /// True when the backend wants to know which users were offline.
     fn wants_offline_notices(&self) -> bool;
-    /// Tells the backend which receivers were offline. `token` is returned when the backend has the notice, or when it is stored.
+    /// Tells the backend which receivers were offline. `token` is returned when the backend has the notice, or when it
+    /// is stored.
     fn notify_offline(&mut self, notice: &item::OfflineNotice<'_>, token: u64, now: Now);
-    /// Sends a message to the plugins of these receivers. Returns false if the link to the plugin host is full; then its plugins do not get the message.
+    /// Sends a message to the plugins of these receivers. Returns false if the link to the plugin host is full; then
+    /// its plugins do not get the message.
     fn send_to_plugins(&mut self, notice: &item::OfflineNotice<'_>) -> bool;
     /// Gateways that cannot take more at the moment.
     fn full_gateways(&self) -> Vec<ProcessAddr>;
@@ -105,7 +108,8 @@ pub struct PushWorker {
     policy: RetryPolicy,
     gateways: Gateways,
     pub(super) sessions: Sessions,
-    /// Delivers and events of streams that wait for sessions or for link capacity, in order. The send windows of the channel workers bound the queue.
+    /// Delivers and events of streams that wait for sessions or for link capacity, in order. The send windows of the
+    /// channel workers bound the queue.
     queue: VecDeque<(Origin, Kind, Bytes)>,
     /// Items that wait for a gateway of another node whose link is full.
     pub(super) backlog: Backlog,
@@ -227,13 +231,14 @@ impl PushWorker {
                 Err(_) => self.counts.malformed += 1,
             },
             Kind::Subscribe | Kind::Unsubscribe => match item::Subscription::decode(&delivery.body) {
-                Ok(subscription) if delivery.kind == Kind::Subscribe => self.sessions.subscribe(subscription.conn, subscription.channel_id),
+                Ok(subscription) if delivery.kind == Kind::Subscribe => {
+                    self.sessions.subscribe(subscription.conn, subscription.channel_id)
+                }
                 Ok(subscription) => self.sessions.unsubscribe(subscription.conn, subscription.channel_id),
                 Err(_) => self.counts.malformed += 1,
             },
-            Kind::Receipts => {
-                item::Receipt::decode_all(&delivery.body).for_each(|receipt| output.trace_received(self.handle_recvack(receipt)))
-            }
+            Kind::Receipts => item::Receipt::decode_all(&delivery.body)
+                .for_each(|receipt| output.trace_received(self.handle_recvack(receipt))),
             // UNTIL 0.4: a gateway of an earlier release sends it.
             Kind::Recvack => match item::Recvack::decode(&delivery.body) {
                 Ok(item::Recvack { conn, message_id, message_seq, .. }) => {
@@ -250,8 +255,8 @@ impl PushWorker {
         output.settle(origin);
     }
 
-    /// Records whether a plugin host runs. If one runs when this worker starts, Delivers wait until the host has reported the users that are bound to
-    /// plugins.
+    /// Records whether a plugin host runs. If one runs when this worker starts, Delivers wait until the host has
+    /// reported the users that are bound to plugins.
     pub fn plugin_host(&mut self, is_running: bool, now: Now) {
         self.plugin_host.on_table(is_running, now);
     }
@@ -264,12 +269,14 @@ impl PushWorker {
         self.plugin_uids.extend(bound.uids.iter().map(Box::from));
     }
 
-    /// Handles a RECVACK and returns the id of its message. Clients fill in a RECVACK in different ways. So it is matched against the messages sent
-    /// to this connection, which also shows whether it confirms a command.
+    /// Handles a RECVACK and returns the id of its message. Clients fill in a RECVACK in different ways. So it is
+    /// matched against the messages sent to this connection, which also shows whether it confirms a command.
     fn handle_recvack(&mut self, ack: item::Receipt) -> MessageId {
         self.counts.recvacks += 1;
         let key = (ack.message_id, ack.message_seq);
-        let Some(conn) = self.sessions.index_of(ack.conn).and_then(|i| self.sessions.conn_mut(i)) else { return ack.message_id };
+        let Some(conn) = self.sessions.index_of(ack.conn).and_then(|i| self.sessions.conn_mut(i)) else {
+            return ack.message_id;
+        };
         if std::mem::take(&mut conn.suspended) {
             self.missed.cancel(&conn.uid);
         }
@@ -292,8 +299,8 @@ impl PushWorker {
         id
     }
 
-    /// Handles Delivers while sessions are known and the gateways of this node have capacity, [`YIELD_AFTER_BYTES`] at a time. Clients of other nodes
-    /// whose links are full get them later.
+    /// Handles Delivers while sessions are known and the gateways of this node have capacity, [`YIELD_AFTER_BYTES`] at
+    /// a time. Clients of other nodes whose links are full get them later.
     pub fn run(&mut self, now: Now, output: &mut impl Output) {
         self.yielded = false;
         if self.waiting_count() == 0 || !self.gateways.is_complete() || self.plugin_host.is_waiting(now) {
@@ -302,7 +309,8 @@ impl PushWorker {
         let bytes_before = self.counts.recv_bytes;
         loop {
             let full = output.full_gateways();
-            // If the link to one gateway of this node is full, all clients wait. Inside a node, a full link is not normal, so nothing is buffered for it.
+            // If the link to one gateway of this node is full, all clients wait. Inside a node, a full link is not
+            // normal, so nothing is buffered for it.
             if full.iter().any(|gateway| gateway.is_local()) {
                 return;
             }

@@ -1,8 +1,8 @@
-//! Keeps the messages that a user has missed. These are the messages that had no RECVACK when the user's last connection of level master ended, or
-//! when its app was suspended (`docs/protocol/webhooks.md` §4).
+//! Keeps the messages that a user has missed. These are the messages that had no RECVACK when the user's last
+//! connection of level master ended, or when its app was suspended (`docs/protocol/webhooks.md` §4).
 //!
-//! They are reported to the backend if the user does not come back soon. A client that comes back reads them itself. If this process crashes, they
-//! are not reported, but stay in the history.
+//! They are reported to the backend if the user does not come back soon. A client that comes back reads them itself. If
+//! this process crashes, they are not reported, but stay in the history.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ impl MissedMessages {
         }
     }
 
-    /// Makes the next [`MissedMessages::take_due`] return the missed messages of this user, without waiting for the user to reconnect.
+    /// Makes the next [`MissedMessages::take_due`] return the missed messages of this user, without waiting for the
+    /// user to reconnect.
     pub fn expire_now(&mut self, uid: &str, now_ms: u64) {
         if let Some(user) = self.users.get_mut(uid) {
             user.due_ms = now_ms.max(1);
@@ -79,7 +80,8 @@ impl MissedMessages {
     }
 }
 
-/// Copies a Deliver for one receiver. The original is a slice of a large shared buffer, and would keep that whole buffer allocated.
+/// Copies a Deliver for one receiver. The original is a slice of a large shared buffer, and would keep that whole
+/// buffer allocated.
 pub fn copy_for_receiver(deliver: &[u8], uid: &str) -> Option<Bytes> {
     let (count, list) = Receivers::encode_list([uid]);
     let deliver = Deliver { receivers: Receivers::new(count, &list), ..Deliver::decode(deliver).ok()? };

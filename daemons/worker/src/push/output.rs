@@ -61,7 +61,8 @@ impl Output for Links {
 
     fn send_frame(&mut self, target: &[Target], frame: &[u8], token: u64) {
         let Some((last, others)) = target.split_last() else { return };
-        // UNTIL 0.4: remove this branch. A gateway of an earlier release gets a frame for each connection, with an encrypted payload.
+        // UNTIL 0.4: remove this branch. A gateway of an earlier release gets a frame for each connection, with an
+        // encrypted payload.
         if !self.gateways.supports(Kind::FrameOut) {
             // A gateway receives items in order, so only the last item needs the token.
             for (target, token) in others.iter().map(|target| (target, 0)).chain([(last, token)]) {
@@ -92,7 +93,11 @@ impl Output for Links {
         // A congested plugin host must not delay messages.
         let has_capacity = !plugins.is_congested();
         if has_capacity {
-            plugins.push_to_slot(0, Outgoing { bucket: Bucket::default(), kind: Kind::Receive, body, keep: Keep::UntilReceived }, 0);
+            plugins.push_to_slot(
+                0,
+                Outgoing { bucket: Bucket::default(), kind: Kind::Receive, body, keep: Keep::UntilReceived },
+                0,
+            );
         }
         has_capacity
     }
@@ -106,7 +111,8 @@ fn outgoing(kind: Kind, body: Bytes) -> Outgoing {
     Outgoing { bucket: Bucket::default(), kind, body, keep: Keep::UntilReceived }
 }
 
-/// UNTIL 0.4: encrypts the payload of a RECV for a gateway of an earlier release. Current gateways encrypt it themselves.
+/// UNTIL 0.4: encrypts the payload of a RECV for a gateway of an earlier release. Current gateways encrypt it
+/// themselves.
 fn encrypt_recv<'a>(target: &Target, frame: &'a [u8]) -> Cow<'a, [u8]> {
     let mut encrypted = Vec::new();
     let keys = target.keys.as_ref().zip(decode_recv(frame, target.version));

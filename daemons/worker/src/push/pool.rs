@@ -80,7 +80,9 @@ impl PoolHandler for PushPool {
         let changed = !table.has_same_owners(previous, pool);
         if !table.is_moving(pool) && (changed || previous.is_moving(pool)) {
             // Drop the sessions of buckets that have moved away, or whose move to this worker was cancelled.
-            self.push.retain_owned(|uid| table.owner(pool, Bucket::for_key(uid)).is_none_or(|owner| owner == self.instance.process_addr()));
+            self.push.retain_owned(|uid| {
+                table.owner(pool, Bucket::for_key(uid)).is_none_or(|owner| owner == self.instance.process_addr())
+            });
         }
     }
 
@@ -101,13 +103,16 @@ impl PoolHandler for PushPool {
         self.push.on_settled(tokens, &mut self.links);
     }
 
-    /// UNTIL 0.4: remove this method. A gateway whose upgrade was rolled back does not support one frame for many connections. So send the frame
-    /// again, once for each connection.
+    /// UNTIL 0.4: remove this method. A gateway whose upgrade was rolled back does not support one frame for many
+    /// connections. So send the frame again, once for each connection.
     fn on_lost(&mut self, lost_item: Vec<LostItem>) {
         for LostItem { kind, body, token, .. } in lost_item {
             let is_unknown = kind == Kind::FrameOut && !self.links.gateways.supports(kind);
             let frame_out = FrameOut::decode(&body).ok().filter(|_| is_unknown);
-            let conns = frame_out.iter().flat_map(|frame_out| frame_out.conns()).filter_map(|conn| self.push.sessions().get(conn));
+            let conns = frame_out
+                .iter()
+                .flat_map(|frame_out| frame_out.conns())
+                .filter_map(|conn| self.push.sessions().get(conn));
             let targets: Vec<Target> = conns.map(Target::new).collect();
             match frame_out {
                 Some(frame_out) if !targets.is_empty() => self.links.send_frame(&targets, frame_out.frame, token),
@@ -157,7 +162,11 @@ impl PoolHandler for PushPool {
             let cluster = self.cluster.clone();
             calls.push(Box::pin(async move {
                 Reply::CurrentMessages(
-                    cluster.current_messages(&copies).await.inspect_err(|err| tracing::debug!(%err, "resends wait for the cluster")).ok(),
+                    cluster
+                        .current_messages(&copies)
+                        .await
+                        .inspect_err(|err| tracing::debug!(%err, "resends wait for the cluster"))
+                        .ok(),
                 )
             }));
         }
@@ -186,14 +195,19 @@ impl PoolHandler for PushPool {
         let far_future = Now { mono_ms: u64::MAX, ..now() };
         if self.push.report_missed(far_future, &mut self.links) {
             let deadline = Instant::now() + DRAIN_TIMEOUT / 4;
-            while let Some(notices) = self.links.notices.as_mut().filter(|notices| notices.pending() > 0 && Instant::now() < deadline) {
+            while let Some(notices) =
+                self.links.notices.as_mut().filter(|notices| notices.pending() > 0 && Instant::now() < deadline)
+            {
                 notices.tick(now().mono_ms);
                 sleep(TICK_INTERVAL).await;
             }
         }
         let failed = write_cursors(self.cluster.clone(), self.push.command_acks.take()).await;
         if !failed.is_empty() {
-            tracing::warn!(positions = failed.len(), "confirmations of commands are not saved: users will get these commands again");
+            tracing::warn!(
+                positions = failed.len(),
+                "confirmations of commands are not saved: users will get these commands again"
+            );
         }
     }
 }

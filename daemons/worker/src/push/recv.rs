@@ -27,7 +27,12 @@ impl<'a> RecvTemplate<'a> {
         let message = &deliver.message;
         Self {
             from_uid: if message.from_uid == SYSTEM_UID { "" } else { message.from_uid },
-            sender_channel_id: external_id(deliver.channel_type, deliver.channel_id, deliver.sender_channel_id, message.from_uid),
+            sender_channel_id: external_id(
+                deliver.channel_type,
+                deliver.channel_id,
+                deliver.sender_channel_id,
+                message.from_uid,
+            ),
             flags: Flags::from_byte(message.flags),
             setting: Setting::from_byte(message.setting),
             timestamp: i32::try_from(deliver.timestamp_s).unwrap_or(i32::MAX),
@@ -45,7 +50,8 @@ impl<'a> RecvTemplate<'a> {
         self.deliver.message_seq
     }
 
-    /// True when plugins may answer for offline receivers. Commands are for devices, and the system account expects no answer.
+    /// True when plugins may answer for offline receivers. Commands are for devices, and the system account expects no
+    /// answer.
     pub fn allows_plugin_reply(&self) -> bool {
         !self.flags.sync_once() && !self.from_uid.is_empty() && self.deliver.channel_type != ChannelType::AGENT
     }
@@ -75,18 +81,21 @@ impl<'a> RecvTemplate<'a> {
         self.deliver.sender_conn == Deliver::STREAM_STARTED
     }
 
-    /// True when the message has its whole text now. Clients that support EVENTs got the message at the start of the stream.
+    /// True when the message has its whole text now. Clients that support EVENTs got the message at the start of the
+    /// stream.
     pub fn is_stream_end(&self) -> bool {
         self.deliver.sender_conn == Deliver::STREAM_FINISHED
     }
 
     /// True for the command that tells phones of a user's edit.
     pub fn is_edit_command(&self) -> bool {
-        self.flags.no_persist() && self.flags.sync_once() && self.deliver.message.client_msg_no.starts_with(Deliver::EDIT_COMMAND_PREFIX)
+        self.flags.no_persist()
+            && self.flags.sync_once()
+            && self.deliver.message.client_msg_no.starts_with(Deliver::EDIT_COMMAND_PREFIX)
     }
 
-    /// True when this connection gets no copy from this Deliver. The sender's connection gets none. A streamed message goes to clients with EVENTs at
-    /// its start, and to all other clients at its end.
+    /// True when this connection gets no copy from this Deliver. The sender's connection gets none. A streamed message
+    /// goes to clients with EVENTs at its start, and to all other clients at its end.
     #[must_use]
     pub fn should_skip(&self, conn: &Conn) -> bool {
         if self.is_stream_start() || self.is_stream_end() {
@@ -100,7 +109,10 @@ impl<'a> RecvTemplate<'a> {
     #[must_use]
     pub fn view(&self, uid: &str) -> ReceiverView {
         let is_person = self.deliver.channel_type == ChannelType::PERSON;
-        ReceiverView { is_sender: uid == self.deliver.message.from_uid, is_addressee: is_person && self.sender_channel_id == uid }
+        ReceiverView {
+            is_sender: uid == self.deliver.message.from_uid,
+            is_addressee: is_person && self.sender_channel_id == uid,
+        }
     }
 
     /// Appends the frame (binary) or text (JSON-RPC) for a connection. The gateway encrypts the payload.
@@ -109,10 +121,15 @@ impl<'a> RecvTemplate<'a> {
     /// The message does not fit into a frame of this connection's version.
     pub fn encode(&self, receiver_view: ReceiverView, conn: &Conn, out: &mut Vec<u8>) -> Result<(), EncodeError> {
         let message = &self.deliver.message;
-        // Only a binary connection without keys needs the flag "not encrypted". JSON-RPC payloads are never encrypted, so they need no flag.
+        // Only a binary connection without keys needs the flag "not encrypted". JSON-RPC payloads are never encrypted,
+        // so they need no flag.
         let setting = Setting::for_recv(self.setting, conn.version, conn.json || conn.keys.is_some());
         let stream = if setting.stream() {
-            StreamRef { no: message.stream_no, id: u64::try_from(message.message_id).unwrap_or(0), ..StreamRef::default() }
+            StreamRef {
+                no: message.stream_no,
+                id: u64::try_from(message.message_id).unwrap_or(0),
+                ..StreamRef::default()
+            }
         } else {
             StreamRef::default()
         };

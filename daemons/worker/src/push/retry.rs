@@ -88,7 +88,8 @@ impl UnackedFrames {
         }
     }
 
-    /// Replaces the kept Deliver of a streamed message, so that a notice to the backend has the complete text. `uid` is the user of the connection.
+    /// Replaces the kept Deliver of a streamed message, so that a notice to the backend has the complete text. `uid` is
+    /// the user of the connection.
     pub fn replace_deliver(&mut self, id: MessageId, deliver: &[u8], uid: &str) {
         if let Some(entry) = self.entry_mut(id)
             && let Some(deliver) = missed::copy_for_receiver(deliver, uid)
@@ -108,11 +109,12 @@ impl UnackedFrames {
         self.entries.iter_mut().find(|entry| entry.key.0 == id)
     }
 
-    /// Returns the messages to report to the backend, because the connection has ended or its app is suspended. Each is returned once.
+    /// Returns the messages to report to the backend, because the connection has ended or its app is suspended. Each is
+    /// returned once.
     pub fn take_missed(&mut self) -> impl Iterator<Item = MissedMessage> {
-        self.entries
-            .iter_mut()
-            .filter_map(|entry| std::mem::take(&mut entry.report_if_missed).then(|| (entry.key.0, entry.deliver.clone())))
+        self.entries.iter_mut().filter_map(|entry| {
+            std::mem::take(&mut entry.report_if_missed).then(|| (entry.key.0, entry.deliver.clone()))
+        })
     }
 
     /// Sending time of the oldest message that may have to be reported to the backend.
@@ -128,8 +130,8 @@ impl UnackedFrames {
         Some(entry.key.0)
     }
 
-    /// Passes the Delivers of the frames that are due to `due`, in order. Drops frames that were sent too often, and returns their number. `uid` is the
-    /// user of the connection.
+    /// Passes the Delivers of the frames that are due to `due`, in order. Drops frames that were sent too often, and
+    /// returns their number. `uid` is the user of the connection.
     pub fn scan(&mut self, now_ms: u64, retry_policy: RetryPolicy, uid: &str, mut due: impl FnMut(&Bytes)) -> u64 {
         let (bytes, mut dropped) = (&mut self.bytes, 0);
         self.entries.retain_mut(|entry| {
@@ -169,9 +171,11 @@ impl UnackedFrames {
 mod tests {
     use super::*;
 
-    const POLICY: RetryPolicy = RetryPolicy { interval_ms: 60, scan_interval_ms: 30, resends_max: 2, suspend_after_ms: None };
+    const POLICY: RetryPolicy =
+        RetryPolicy { interval_ms: 60, scan_interval_ms: 30, resends_max: 2, suspend_after_ms: None };
 
-    /// Resends what is due. The first byte of each Deliver is its message id. Returns these ids, and the number of dropped frames.
+    /// Resends what is due. The first byte of each Deliver is its message id. Returns these ids, and the number of
+    /// dropped frames.
     fn scan(unacked: &mut UnackedFrames, now: u64) -> (Vec<MessageId>, u64) {
         let mut due = Vec::new();
         let dropped = unacked.scan(now, POLICY, "u1", |deliver| due.push(deliver[0].into()));

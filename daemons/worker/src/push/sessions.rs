@@ -137,7 +137,8 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Adds a connection. If it replaces one with the same id, the unacknowledged frames, subscriptions and remembered message ids are kept.
+    /// Adds a connection. If it replaces one with the same id, the unacknowledged frames, subscriptions and remembered
+    /// message ids are kept.
     pub fn insert(&mut self, mut conn: Conn) {
         let mut subscriptions = Vec::new();
         if let Some(old) = self.remove(conn.id) {
@@ -164,7 +165,8 @@ impl Sessions {
     pub fn subscribe(&mut self, id: ConnId, channel_id: &str) {
         let Some(index) = self.index_of(id) else { return };
         let Some(conn) = self.conns.get_mut(index) else { return };
-        // Most connections may subscribe to this channel, so use a flag instead of a list. Removing a connection from such a long list would be slow.
+        // Most connections may subscribe to this channel, so use a flag instead of a list. Removing a connection from
+        // such a long list would be slow.
         if channel_id == EDITS_CHANNEL {
             self.edit_subscribers += usize::from(!std::mem::replace(&mut conn.wants_edits, true));
             return;
@@ -214,7 +216,8 @@ impl Sessions {
         Some(conn)
     }
 
-    /// Removes and returns sessions that are no longer valid, for example because their gateway has ended. `filter` selects them.
+    /// Removes and returns sessions that are no longer valid, for example because their gateway has ended. `filter`
+    /// selects them.
     pub fn remove_stale(&mut self, filter: SessionFilter) -> Vec<Conn> {
         let matching = self.conns.iter().filter(|(_, conn)| filter.matches(conn.gateway));
         let ids: Vec<ConnId> = matching.map(|(_, conn)| conn.id).collect();
@@ -223,7 +226,8 @@ impl Sessions {
 
     /// Removes and returns the sessions of users for whom `is_owned` is false.
     pub fn remove_unowned(&mut self, is_owned: impl Fn(&str) -> bool) -> Vec<Conn> {
-        let unowned: Vec<ConnId> = self.conns.iter().filter(|(_, conn)| !is_owned(&conn.uid)).map(|(_, conn)| conn.id).collect();
+        let unowned: Vec<ConnId> =
+            self.conns.iter().filter(|(_, conn)| !is_owned(&conn.uid)).map(|(_, conn)| conn.id).collect();
         unowned.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 

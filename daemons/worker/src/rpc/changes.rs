@@ -1,4 +1,5 @@
-//! Counts changes of rows that are in progress at this owner. A bucket moves only when it has none, so that the next owner reads the final rows.
+//! Counts changes of rows that are in progress at this owner. A bucket moves only when it has none, so that the next
+//! owner reads the final rows.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,7 +45,8 @@ impl ChangeTracker {
     /// True when no change is in progress in the buckets that move in the pool of `daemon`.
     #[must_use]
     pub fn can_move_buckets(&self, table: &Table, daemon: Daemon) -> bool {
-        !table.is_moving(daemon) || !self.in_progress.lock().keys().any(|bucket| table.is_bucket_moving(daemon, *bucket))
+        !table.is_moving(daemon)
+            || !self.in_progress.lock().keys().any(|bucket| table.is_bucket_moving(daemon, *bucket))
     }
 }
 

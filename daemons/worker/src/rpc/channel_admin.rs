@@ -34,14 +34,18 @@ pub struct ChannelAdminService {
 impl ChannelAdmin for ChannelAdminService {
     async fn change(&self, request: Request<ChangeRequest>) -> Result<Response<ChangeReply>, Status> {
         let commands = request.into_inner().commands;
-        let mut channels: Vec<_> =
-            commands.iter().filter_map(affected_channel).map(|(id, channel_type)| (base_id(&id).to_owned(), channel_type)).collect();
+        let mut channels: Vec<_> = commands
+            .iter()
+            .filter_map(affected_channel)
+            .map(|(id, channel_type)| (base_id(&id).to_owned(), channel_type))
+            .collect();
         channels.sort_unstable();
         channels.dedup();
         let member_change = MemberChange::from_commands(&commands);
         let invalidate = |applied: bool| {
             let (reply_tx, reply_rx) = oneshot::channel();
-            let member_change = if applied || member_change == MemberChange::Unchanged { member_change } else { MemberChange::Unknown };
+            let member_change =
+                if applied || member_change == MemberChange::Unchanged { member_change } else { MemberChange::Unknown };
             self.inbox.push(Event::Control(Control::Invalidate(channels, member_change, reply_tx)));
             async { reply_rx.await.map_err(|_| stopping_error()) }
         };
@@ -88,7 +92,10 @@ impl ChannelAdmin for ChannelAdminService {
         Ok(Response::new(reply_rx.await.map_err(|_| stopping_error())?))
     }
 
-    async fn reload_system_uids(&self, _: Request<ReloadSystemUidsRequest>) -> Result<Response<ReloadSystemUidsReply>, Status> {
+    async fn reload_system_uids(
+        &self,
+        _: Request<ReloadSystemUidsRequest>,
+    ) -> Result<Response<ReloadSystemUidsReply>, Status> {
         let (reply_tx, reply_rx) = oneshot::channel();
         self.inbox.push(Event::Control(Control::ReloadSystemUids(reply_tx)));
         reply_rx.await.map_err(|_| stopping_error())?;

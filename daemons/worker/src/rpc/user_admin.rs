@@ -12,8 +12,8 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_proto::worker::v1::user_admin_server::UserAdmin;
 use wk_proto::worker::v1::{
-    ChangeReply, ChangeRequest, ForgetReply, ForgetRequest, KickReply, KickRequest, LoginsReply, LoginsRequest, OnlineReply, OnlineRequest,
-    QuitReply, QuitRequest, SetTokenReply, SetTokenRequest,
+    ChangeReply, ChangeRequest, ForgetReply, ForgetRequest, KickReply, KickRequest, LoginsReply, LoginsRequest,
+    OnlineReply, OnlineRequest, QuitReply, QuitRequest, SetTokenReply, SetTokenRequest,
 };
 use wk_rpc::clock::unix_ms;
 use wk_rpc::limits::CONTROL_DEADLINE;
@@ -60,7 +60,11 @@ impl UserAdminService {
     }
 
     /// Reads the user's info, whether the user row exists, and the device rows.
-    async fn read_rows(&self, uid: &str, flags: &[DeviceFlag]) -> Result<(pb::ChannelInfoRow, bool, Vec<Option<pb::DeviceRow>>), Status> {
+    async fn read_rows(
+        &self,
+        uid: &str,
+        flags: &[DeviceFlag],
+    ) -> Result<(pb::ChannelInfoRow, bool, Vec<Option<pb::DeviceRow>>), Status> {
         let key = |table: pb::Table, sub: u32| pb::Query {
             of: Some(pb::query::Of::Row(pb::RowKey { table: table.into(), id: uid.to_owned(), sub })),
         };
@@ -72,14 +76,16 @@ impl UserAdminService {
         }
         let mut values = responses.into_iter().map(|response| response.value);
         let unreadable = |_| with_code(Code::Unspecified, "stored row cannot be read");
-        let info = values.next().flatten().map(|bytes| pb::ChannelInfoRow::decode(&*bytes)).transpose().map_err(unreadable)?;
+        let info =
+            values.next().flatten().map(|bytes| pb::ChannelInfoRow::decode(&*bytes)).transpose().map_err(unreadable)?;
         let user_exists = values.next().flatten().is_some();
-        let devices = values.map(|value| value.map(|bytes| pb::DeviceRow::decode(&*bytes)).transpose().map_err(unreadable));
+        let devices =
+            values.map(|value| value.map(|bytes| pb::DeviceRow::decode(&*bytes)).transpose().map_err(unreadable));
         Ok((info.unwrap_or_default().without_expired(unix_ms()), user_exists, devices.collect::<Result<_, _>>()?))
     }
 
-    /// Notifies every channel worker that rules of a user have changed. Waits at most [`RULES_NOTIFY_TIMEOUT`] for them. A worker that is down needs no
-    /// notice, because it starts with an empty cache.
+    /// Notifies every channel worker that rules of a user have changed. Waits at most [`RULES_NOTIFY_TIMEOUT`] for
+    /// them. A worker that is down needs no notice, because it starts with an empty cache.
     async fn notify_channel_workers(&self, uid: &str) {
         let body = Encoder::default().encode(&PersonRulesChanged { uid });
         let bucket = Bucket::for_key(uid);
@@ -134,10 +140,17 @@ impl UserAdmin for UserAdminService {
         };
         let (_, _, devices) = self.read_rows(&req.uid, &flags).await?;
         let now_ms = unix_ms();
-        let row = pb::DeviceRow { token: String::new(), level: u32::from(DeviceLevel::MASTER.0), updated_at_ms: now_ms, quit_ms: now_ms };
+        let row = pb::DeviceRow {
+            token: String::new(),
+            level: u32::from(DeviceLevel::MASTER.0),
+            updated_at_ms: now_ms,
+            quit_ms: now_ms,
+        };
         let value = row.encode_to_vec();
         let stored = flags.iter().zip(devices).filter(|(_, device)| device.is_some() || self.signs_tokens);
-        let commands: Vec<_> = stored.map(|(flag, _)| put_command(&req.uid, pb::Table::Device, u32::from(flag.0), value.clone())).collect();
+        let commands: Vec<_> = stored
+            .map(|(flag, _)| put_command(&req.uid, pb::Table::Device, u32::from(flag.0), value.clone()))
+            .collect();
         if !commands.is_empty() {
             let stored = propose(&self.cluster, commands, Instant::now() + CONTROL_DEADLINE).await;
             self.invalidate_cache(&req.uid, flags.clone()).await?;

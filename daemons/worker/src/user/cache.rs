@@ -177,7 +177,11 @@ struct StoredRestrictions {
 impl StoredRestrictions {
     fn from_row(row: &pb::ChannelInfoRow) -> Self {
         let expiry_ms = |restriction: &Option<pb::Bar>| {
-            restriction.as_ref().map(|restriction| restriction.until_ms).filter(|expiry_ms| *expiry_ms != 0).unwrap_or(i64::MAX)
+            restriction
+                .as_ref()
+                .map(|restriction| restriction.until_ms)
+                .filter(|expiry_ms| *expiry_ms != 0)
+                .unwrap_or(i64::MAX)
         };
         Self {
             restrictions: Restrictions { ban: row.ban, disband: row.disband, send_ban: row.send_ban },
@@ -223,7 +227,8 @@ pub enum RowKind {
     User,
 }
 
-/// Cached rows of owned uids. Only this process changes these rows, so a cached row is valid until this process replaces it.
+/// Cached rows of owned uids. Only this process changes these rows, so a cached row is valid until this process
+/// replaces it.
 #[derive(Debug)]
 pub struct RowCache {
     restrictions: TwoGenCache<Box<str>, StoredRestrictions>,
@@ -266,11 +271,18 @@ impl RowCache {
         self.versions.get(uid)
     }
 
-    /// Caches a queried row, unless it has changed since the query. In that case it returns false, and the row must be queried again.
+    /// Caches a queried row, unless it has changed since the query. In that case it returns false, and the row must be
+    /// queried again.
     ///
     /// # Errors
     /// The stored bytes are not a valid row.
-    pub fn insert_if_current(&mut self, uid: &str, kind: RowKind, value: Option<&[u8]>, version: u32) -> Result<bool, prost::DecodeError> {
+    pub fn insert_if_current(
+        &mut self,
+        uid: &str,
+        kind: RowKind,
+        value: Option<&[u8]>,
+        version: u32,
+    ) -> Result<bool, prost::DecodeError> {
         if version != self.version(uid) {
             return Ok(false);
         }

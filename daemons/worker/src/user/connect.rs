@@ -44,36 +44,50 @@ impl UserWorker {
             let Some(has_token) = self.rows.has_token(connect.uid) else { return Progress::NeedsRow(RowKind::User) };
             credential = if has_token { Credential::Token } else { Credential::None };
         }
-        let mut device = match (credential == Credential::Token).then(|| self.rows.device(connect.uid, connect.device_flag)) {
-            None => None,
-            Some(None) => return Progress::NeedsRow(RowKind::Device(connect.device_flag)),
-            Some(Some(row)) => row,
-        };
+        let mut device =
+            match (credential == Credential::Token).then(|| self.rows.device(connect.uid, connect.device_flag)) {
+                None => None,
+                Some(None) => return Progress::NeedsRow(RowKind::Device(connect.device_flag)),
+                Some(Some(row)) => row,
+            };
         if credential == Credential::Token
             && !DeviceFlag::STANDARD.contains(&connect.device_flag)
             && self.rules.token_keys.may_have_signed(connect.token)
         {
-            // Signing out all devices writes only the rows of the standard classes, but it revokes the signed tokens of all classes.
+            // Signing out all devices writes only the rows of the standard classes, but it revokes the signed tokens of
+            // all classes.
             let mut all_quit_ms = i64::MAX;
             for flag in DeviceFlag::STANDARD {
-                let Some(row) = self.rows.device(connect.uid, flag) else { return Progress::NeedsRow(RowKind::Device(flag)) };
+                let Some(row) = self.rows.device(connect.uid, flag) else {
+                    return Progress::NeedsRow(RowKind::Device(flag));
+                };
                 all_quit_ms = all_quit_ms.min(row.map_or(0, |row| row.quit_ms));
             }
             let device = device.get_or_insert_default();
             device.quit_ms = device.quit_ms.max(all_quit_ms);
         }
-        let Some(restrictions) = self.rows.restrictions(connect.uid, now.unix_ms) else { return Progress::NeedsRow(RowKind::Restrictions) };
+        let Some(restrictions) = self.rows.restrictions(connect.uid, now.unix_ms) else {
+            return Progress::NeedsRow(RowKind::Restrictions);
+        };
         let verdict = login::authenticate(&self.rules, credential, connect, device.as_ref(), restrictions, now.unix_ms);
         match verdict.and_then(|level| {
-            Ok(Admission { level, keys: login::negotiate_keys(&self.rules, connect)?, has_valid_token: credential != Credential::None })
+            Ok(Admission {
+                level,
+                keys: login::negotiate_keys(&self.rules, connect)?,
+                has_valid_token: credential != Credential::None,
+            })
         }) {
             Ok(admission) => self.accept_login(work_item, connect, &admission, now, output),
             Err(reason) => {
-                let cause = login::refusal_cause(&self.rules, credential, connect, device.as_ref(), reason, now.unix_ms);
+                let cause =
+                    login::refusal_cause(&self.rules, credential, connect, device.as_ref(), reason, now.unix_ms);
                 let refusal = (cause == Cause::SignedToken)
                     .then(|| login::token_level(&self.rules, connect, device.as_ref(), now.unix_ms).err())
                     .flatten();
-                let detail = refusal.inspect(|refusal| refusal.log(connect.uid)).map(|refusal| refusal.to_string()).unwrap_or_default();
+                let detail = refusal
+                    .inspect(|refusal| refusal.log(connect.uid))
+                    .map(|refusal| refusal.to_string())
+                    .unwrap_or_default();
                 self.refused_logins.record(connect, reason, (cause, detail), now.unix_ms);
                 self.refuse_connect(work_item.origin, connect, reason, now, output);
             }
@@ -91,9 +105,13 @@ impl UserWorker {
     ) {
         let Admission { level, keys, has_valid_token } = admission;
         let (level, has_valid_token) = (*level, *has_valid_token);
-        let same_flag = self.presence.user_sessions(connect.uid).filter(|session| session.flag == connect.device_flag && !session.kicked);
-        let kicks: SmallVec<[(ConnId, kick::KickAction); 2]> =
-            same_flag.filter_map(|session| Some((session.conn, kick::by_login(level, connect.device_id, &session.device_id)?))).collect();
+        let same_flag = self
+            .presence
+            .user_sessions(connect.uid)
+            .filter(|session| session.flag == connect.device_flag && !session.kicked);
+        let kicks: SmallVec<[(ConnId, kick::KickAction); 2]> = same_flag
+            .filter_map(|session| Some((session.conn, kick::by_login(level, connect.device_id, &session.device_id)?)))
+            .collect();
         for (conn, action) in kicks {
             self.kick(conn, action, now, output);
         }
@@ -111,7 +129,8 @@ impl UserWorker {
         self.presence.insert(session.clone());
         self.report_presence(&session, true, Some(work_item.origin), now, output);
         self.counts.logins += 1;
-        let (aes_key, aes_iv) = keys.session_keys.map_or(([0; 16], [0; 16]), |session_keys| split_key_iv(&session_keys.to_bytes()));
+        let (aes_key, aes_iv) =
+            keys.session_keys.map_or(([0; 16], [0; 16]), |session_keys| split_key_iv(&session_keys.to_bytes()));
         let connack = item::Connack {
             conn: connect.conn,
             reason: Reason::SUCCESS,
@@ -153,7 +172,8 @@ impl UserWorker {
 
     fn kick(&mut self, conn: ConnId, action: kick::KickAction, now: Now, output: &mut impl Output) {
         self.counts.kicks += 1;
-        if let (Some(session), Some(cause)) = (self.presence.get(conn).filter(|session| !session.kicked), action.cause) {
+        if let (Some(session), Some(cause)) = (self.presence.get(conn).filter(|session| !session.kicked), action.cause)
+        {
             self.logouts.record(session, cause, now.unix_ms);
         }
         self.presence.mark_kicked(conn);
@@ -166,9 +186,20 @@ impl UserWorker {
     }
 
     /// Kicks all connections of a uid that have one of these flags. Used by the api.
-    pub fn kick_devices(&mut self, uid: &str, flags: &[DeviceFlag], action: kick::KickAction, now: Now, output: &mut impl Output) {
-        let conns: SmallVec<[ConnId; 4]> =
-            self.presence.user_sessions(uid).filter(|session| flags.contains(&session.flag)).map(|session| session.conn).collect();
+    pub fn kick_devices(
+        &mut self,
+        uid: &str,
+        flags: &[DeviceFlag],
+        action: kick::KickAction,
+        now: Now,
+        output: &mut impl Output,
+    ) {
+        let conns: SmallVec<[ConnId; 4]> = self
+            .presence
+            .user_sessions(uid)
+            .filter(|session| flags.contains(&session.flag))
+            .map(|session| session.conn)
+            .collect();
         for conn in conns {
             self.kick(conn, action, now, output);
         }

@@ -35,10 +35,11 @@ pub trait Output {
     fn settle(&mut self, origin: Origin);
     /// Sends a CONNACK to the gateway of the connection. `origin` is settled when the gateway has received it.
     fn send_connack(&mut self, connack: &item::Connack<'_>, origin: Origin);
-    /// Notifies the backend that a connection was opened or closed. `origin` is settled only when the backend has this notice, or when it is stored.
-    /// Everything else that `origin` waits for must be finished too.
+    /// Notifies the backend that a connection was opened or closed. `origin` is settled only when the backend has this
+    /// notice, or when it is stored. Everything else that `origin` waits for must be finished too.
     fn report_presence(&mut self, presence_change: PresenceChange<'_>, origin: Option<Origin>, now: Now);
-    /// Tracks a connection that a gateway reports. The connection may be new here. Its end will be reported to the backend, too.
+    /// Tracks a connection that a gateway reports. The connection may be new here. Its end will be reported to the
+    /// backend, too.
     fn track_conn(&mut self, session: &Session);
     /// Forgets a connection that another worker owns now.
     fn forget_conn(&mut self, conn: ConnId);
@@ -46,9 +47,15 @@ pub trait Output {
     fn send_kick(&mut self, kick: &item::Kick<'_>);
     /// Sends a SENDACK to the gateway of the connection. `origin` is settled when the gateway has received it.
     fn send_sendack(&mut self, conn: ConnId, ack: &item::Sendack, origin: Origin);
-    /// Sends a message to the owner of the channel, with the device if a plugin wants to know it. `origin` is settled when the owner has settled
-    /// the message.
-    fn forward_to_channel(&mut self, bucket: Bucket, send: &item::ChannelSend<'_>, device: Option<item::Device<'_>>, origin: Origin);
+    /// Sends a message to the owner of the channel, with the device if a plugin wants to know it. `origin` is settled
+    /// when the owner has settled the message.
+    fn forward_to_channel(
+        &mut self,
+        bucket: Bucket,
+        send: &item::ChannelSend<'_>,
+        device: Option<item::Device<'_>>,
+        origin: Origin,
+    );
     /// Sends queries to the cluster in one request. The responses come back with `request_id`.
     fn send_lookup(&mut self, request_id: usize, queries: Vec<pb::Query>);
 }
@@ -148,7 +155,8 @@ pub struct UserWorker {
     pub(super) recovery: Recovery,
     pub(super) rows: RowCache,
     pub(super) queues: HashMap<Box<str>, UserQueue>,
-    /// Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those of its own gateway.
+    /// Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those
+    /// of its own gateway.
     pub(super) parked: VecDeque<WorkItem>,
     pub(super) lookups: Lookups<QueryContext>,
     plaintext: Vec<u8>,
@@ -200,7 +208,8 @@ impl UserWorker {
         self.rows.len()
     }
 
-    /// Applies a new node table. `owners_changed`: owners in this pool have changed, so cached rows may belong to another worker.
+    /// Applies a new node table. `owners_changed`: owners in this pool have changed, so cached rows may belong to
+    /// another worker.
     pub fn on_table(&mut self, table: &wk_rpc::Table, owners_changed: bool, now: Now, output: &mut impl Output) {
         for filter in self.gateways.apply_table(table) {
             self.end_stale_sessions(filter, now, output);
@@ -230,10 +239,18 @@ impl UserWorker {
     }
 
     /// Reports that a connection was opened or closed. [`Presence`] must be updated before this call.
-    pub(super) fn report_presence(&self, session: &Session, online: bool, origin: Option<Origin>, now: Now, output: &mut impl Output) {
+    pub(super) fn report_presence(
+        &self,
+        session: &Session,
+        online: bool,
+        origin: Option<Origin>,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         let (uid, flag) = (&session.uid, session.flag);
         let count = |all: bool| {
-            u32::try_from(self.presence.user_sessions(uid).filter(|other| all || other.flag == flag).count()).unwrap_or(u32::MAX)
+            u32::try_from(self.presence.user_sessions(uid).filter(|other| all || other.flag == flag).count())
+                .unwrap_or(u32::MAX)
         };
         output.report_presence(
             PresenceChange { conn: session.conn, uid, flag, online, conn_counts: (count(false), count(true)) },
@@ -252,7 +269,9 @@ impl UserWorker {
                 self.presence.remove_stale(filter);
             }
             Kind::SessionUp => {
-                match item::Session::decode(&delivery.body).map(|reported| parse_session(&reported, sender.gateway_incarnation())) {
+                match item::Session::decode(&delivery.body)
+                    .map(|reported| parse_session(&reported, sender.gateway_incarnation()))
+                {
                     Ok(session) => {
                         output.track_conn(&session);
                         self.presence.insert(session);
@@ -392,7 +411,13 @@ impl UserWorker {
         self.rows.clear();
     }
 
-    fn handle_send(&mut self, work_item: &WorkItem, send: &item::Send<'_>, now: Now, output: &mut impl Output) -> Progress {
+    fn handle_send(
+        &mut self,
+        work_item: &WorkItem,
+        send: &item::Send<'_>,
+        now: Now,
+        output: &mut impl Output,
+    ) -> Progress {
         match work_item.dedup {
             DedupState::Pending => return Progress::Wait,
             DedupState::Stored(id, seq) => {
@@ -412,13 +437,20 @@ impl UserWorker {
         if now.mono_ms >= deadline_ms {
             return self.refuse_send(work_item, send, Reason::SYSTEM_ERROR, output);
         }
-        let Some(restrictions) = self.rows.restrictions(send.uid, now.unix_ms) else { return Progress::NeedsRow(RowKind::Restrictions) };
+        let Some(restrictions) = self.rows.restrictions(send.uid, now.unix_ms) else {
+            return Progress::NeedsRow(RowKind::Restrictions);
+        };
         // Replayed messages were counted when they first came.
-        if self.rate_limiter.is_enabled() && !work_item.replay && !self.rate_limiter.try_acquire(send.uid, send.accepted_ms) {
+        if self.rate_limiter.is_enabled()
+            && !work_item.replay
+            && !self.rate_limiter.try_acquire(send.uid, send.accepted_ms)
+        {
             self.counts.rate_limited += 1;
             return self.refuse_send(work_item, send, Reason::RATE_LIMIT, output);
         }
-        if !session.has_valid_token && self.rules.visitors.is_visitor(send.uid) && !can_write(send.uid, send.channel_type, send.channel_id)
+        if !session.has_valid_token
+            && self.rules.visitors.is_visitor(send.uid)
+            && !can_write(send.uid, send.channel_type, send.channel_id)
         {
             return self.refuse_send(work_item, send, Reason::NOT_ALLOW_SEND, output);
         }
@@ -480,7 +512,13 @@ impl UserWorker {
     }
 }
 
-fn respond_sendack(send: &item::Send<'_>, reason: Reason, stored: (MessageId, MessageSeq), origin: Origin, output: &mut impl Output) {
+fn respond_sendack(
+    send: &item::Send<'_>,
+    reason: Reason,
+    stored: (MessageId, MessageSeq),
+    origin: Origin,
+    output: &mut impl Output,
+) {
     let ack = item::Sendack { message_id: send.message_id, stored_id: stored.0, message_seq: stored.1, reason };
     output.send_sendack(send.conn, &ack, origin);
 }

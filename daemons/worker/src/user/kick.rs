@@ -25,8 +25,8 @@ pub const OTHER_DEVICE_TEXT: &str = "login in other device";
 /// Text of the DISCONNECT when a token of level master is set.
 pub const NEW_TOKEN_TEXT: &str = "账号在其他设备上登录";
 
-/// Decides how a new login on `new_device` with `level` kicks an existing connection on `old_device`. Both have the same uid and device flag. `None`:
-/// the existing connection stays open.
+/// Decides how a new login on `new_device` with `level` kicks an existing connection on `old_device`. Both have the
+/// same uid and device flag. `None`: the existing connection stays open.
 pub fn by_login(level: DeviceLevel, new_device: &str, old_device: &str) -> Option<KickAction> {
     match (level == DeviceLevel::MASTER, new_device == old_device) {
         (true, false) => Some(with_disconnect(OTHER_DEVICE_TEXT, LogoutCause::OtherDevice)),
@@ -48,7 +48,8 @@ pub const BY_QUIT: KickAction = with_disconnect("", LogoutCause::NoToken);
 /// Kick of one connection by `POST /conn/kick`.
 pub const BY_OPERATOR: KickAction = with_disconnect("server kick", LogoutCause::Kicked);
 /// Kick of one connection by `POST /conn/remove`.
-pub const SILENT: KickAction = KickAction { disconnect: None, text: "", close_after_ms: 0, cause: Some(LogoutCause::Kicked) };
+pub const SILENT: KickAction =
+    KickAction { disconnect: None, text: "", close_after_ms: 0, cause: Some(LogoutCause::Kicked) };
 
 #[cfg(test)]
 mod tests {
@@ -58,7 +59,15 @@ mod tests {
     fn login_kick_depends_on_level_and_device() {
         let other = by_login(DeviceLevel::MASTER, "new", "old");
         let cause = Some(LogoutCause::OtherDevice);
-        assert_eq!(other, Some(KickAction { disconnect: Some(Reason(12)), text: "login in other device", close_after_ms: 2000, cause }));
+        assert_eq!(
+            other,
+            Some(KickAction {
+                disconnect: Some(Reason(12)),
+                text: "login in other device",
+                close_after_ms: 2000,
+                cause
+            })
+        );
         let silent = Some(KickAction { disconnect: None, text: "", close_after_ms: 2000, cause: None });
         assert_eq!(by_login(DeviceLevel::MASTER, "same", "same"), silent);
         assert_eq!(by_login(DeviceLevel::SLAVE, "same", "same"), silent);

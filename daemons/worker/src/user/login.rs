@@ -79,12 +79,23 @@ pub fn authenticate(
     if restrictions.ban { Err(Reason::BAN) } else { Ok(level) }
 }
 
-/// Level that the token of a login gives, or why it is not a valid signed one. If a token is both stored and signed, the stored level wins. Time: ms
-/// since 1970.
-pub fn token_level(rules: &Rules, connect: &Connect<'_>, device: Option<&Device>, now_ms: i64) -> Result<DeviceLevel, Refusal> {
-    let login = Login { uid: connect.uid, flag: connect.device_flag, signed_out_ms: device.map_or(0, |device| device.quit_ms), now_ms };
-    let stored_level =
-        device.filter(|device| !connect.token.is_empty() && constant_time_eq(connect.token, &device.token)).map(|device| device.level);
+/// Level that the token of a login gives, or why it is not a valid signed one. If a token is both stored and signed,
+/// the stored level wins. Time: ms since 1970.
+pub fn token_level(
+    rules: &Rules,
+    connect: &Connect<'_>,
+    device: Option<&Device>,
+    now_ms: i64,
+) -> Result<DeviceLevel, Refusal> {
+    let login = Login {
+        uid: connect.uid,
+        flag: connect.device_flag,
+        signed_out_ms: device.map_or(0, |device| device.quit_ms),
+        now_ms,
+    };
+    let stored_level = device
+        .filter(|device| !connect.token.is_empty() && constant_time_eq(connect.token, &device.token))
+        .map(|device| device.level);
     stored_level.map_or_else(|| rules.token_keys.verify_login(connect.token, &login), Ok)
 }
 
@@ -130,7 +141,11 @@ pub fn negotiate_keys(rules: &Rules, connect: &Connect<'_>) -> Result<KeyExchang
         return Ok(KeyExchange::default());
     }
     let accepted = crypto::accept(connect.client_key).map_err(crypto::KeyError::reason)?;
-    Ok(KeyExchange { session_keys: Some(accepted.keys), server_key: accepted.server_key, salt: accepted.salt.as_str().to_owned() })
+    Ok(KeyExchange {
+        session_keys: Some(accepted.keys),
+        server_key: accepted.server_key,
+        salt: accepted.salt.as_str().to_owned(),
+    })
 }
 
 /// Compares secrets in a time that depends only on their lengths.
@@ -211,11 +226,20 @@ mod tests {
         let quit = |quit_ms| Device { quit_ms, ..stored_device("other") };
         assert_eq!(login_at("ann", None, 0), Ok(DeviceLevel::MASTER));
         assert_eq!(login_at("ann", Some(&quit(1_000_000)), 0), Ok(DeviceLevel::MASTER));
-        for refused in [login_at("ann", Some(&quit(1_000_001)), 0), login_at("ann", None, expiry_ms), login_at("ben", None, 0)] {
+        for refused in
+            [login_at("ann", Some(&quit(1_000_001)), 0), login_at("ann", None, expiry_ms), login_at("ben", None, 0)]
+        {
             assert_eq!(refused, Err(Cause::SignedToken));
         }
         assert_eq!(
-            authenticate(&rules, Credential::Token, &connect_item("ann", "other"), Some(&quit(1)), Restrictions::default(), 0),
+            authenticate(
+                &rules,
+                Credential::Token,
+                &connect_item("ann", "other"),
+                Some(&quit(1)),
+                Restrictions::default(),
+                0
+            ),
             Ok(DeviceLevel::MASTER)
         );
         // If a signed token is also stored, the stored level wins.
@@ -243,7 +267,10 @@ mod tests {
             [Credential::None, Credential::None, Credential::ManagerToken]
         );
         let (visitor, banned) = (connect_item("v1___vstr", ""), Restrictions { ban: true, ..Restrictions::default() });
-        assert_eq!(authenticate(&disabled, Credential::None, &visitor, None, Restrictions::default(), 0), Ok(DeviceLevel::SLAVE));
+        assert_eq!(
+            authenticate(&disabled, Credential::None, &visitor, None, Restrictions::default(), 0),
+            Ok(DeviceLevel::SLAVE)
+        );
         assert_eq!(authenticate(&disabled, Credential::None, &visitor, None, banned, 0), Err(Reason::BAN));
     }
 
@@ -252,18 +279,34 @@ mod tests {
         let rules = rules();
         let cause_for = |uid, token, device: Option<&str>| {
             let device = device.map(stored_device);
-            refusal_cause(&rules, required_credential(&rules, uid), &connect_item(uid, token), device.as_ref(), Reason::AUTH_FAIL, 0)
+            refusal_cause(
+                &rules,
+                required_credential(&rules, uid),
+                &connect_item(uid, token),
+                device.as_ref(),
+                Reason::AUTH_FAIL,
+                0,
+            )
         };
         assert_eq!(cause_for("u", "", Some("t")), Cause::NoToken);
         assert_eq!(cause_for("u", "x", Some("t")), Cause::WrongToken);
-        assert_eq!((cause_for("u", "x", None), cause_for("u", "x", Some(""))), (Cause::TokenNotSet, Cause::TokenNotSet));
-        assert_eq!((cause_for("u", "t", Some("t")), cause_for("____manager", "secret", None)), (Cause::BadKey, Cause::BadKey));
+        assert_eq!(
+            (cause_for("u", "x", None), cause_for("u", "x", Some(""))),
+            (Cause::TokenNotSet, Cause::TokenNotSet)
+        );
+        assert_eq!(
+            (cause_for("u", "t", Some("t")), cause_for("____manager", "secret", None)),
+            (Cause::BadKey, Cause::BadKey)
+        );
         assert_eq!(cause_for("____manager", "x", None), Cause::ManagerToken);
         assert_eq!(
             super::refusal_cause(&rules, Credential::None, &connect_item("v1___vstr", ""), None, Reason::AUTH_FAIL, 0),
             Cause::BadKey
         );
-        assert_eq!(super::refusal_cause(&rules, Credential::Token, &connect_item("u", "t"), None, Reason::BAN, 0), Cause::Unspecified);
+        assert_eq!(
+            super::refusal_cause(&rules, Credential::Token, &connect_item("u", "t"), None, Reason::BAN, 0),
+            Cause::Unspecified
+        );
     }
 
     #[test]
@@ -277,7 +320,10 @@ mod tests {
         connect.client_key = &public;
         let exchange = negotiate_keys(&rules(), &connect).expect("a usable key");
         let salt = crypto::Salt::parse(&exchange.salt).expect("16 characters");
-        assert_eq!(exchange.session_keys, Some(crypto::agree(&pair, &exchange.server_key, salt).expect("a usable key")));
+        assert_eq!(
+            exchange.session_keys,
+            Some(crypto::agree(&pair, &exchange.server_key, salt).expect("a usable key"))
+        );
         connect.json = true;
         assert!(negotiate_keys(&rules(), &connect).expect("no keys needed").session_keys.is_none());
         connect.json = false;

@@ -17,7 +17,12 @@ impl LogoutLog {
         if self.0.len() >= LOGOUTS_MAX {
             self.0.pop_front();
         }
-        self.0.push_back(Logout { uid: session.uid.to_string(), device_flag: session.flag.0.into(), cause: cause.into(), at_ms: now_ms });
+        self.0.push_back(Logout {
+            uid: session.uid.to_string(),
+            device_flag: session.flag.0.into(),
+            cause: cause.into(),
+            at_ms: now_ms,
+        });
     }
 
     /// Latest entries of a user, newest first.

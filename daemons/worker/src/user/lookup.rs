@@ -55,7 +55,13 @@ impl UserWorker {
     }
 
     /// Handles the responses to a lookup; `None`: the whole lookup failed and will be retried.
-    pub fn on_lookup_done(&mut self, request_id: usize, responses: Option<Vec<pb::Answer>>, now: Now, output: &mut impl Output) {
+    pub fn on_lookup_done(
+        &mut self,
+        request_id: usize,
+        responses: Option<Vec<pb::Answer>>,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         let Some(responses) = self.lookups.complete(request_id, responses) else { return };
         let mut uids: Vec<Box<str>> = Vec::with_capacity(responses.len());
         for ((context, query), response) in responses {
@@ -71,7 +77,14 @@ impl UserWorker {
         }
     }
 
-    fn apply_response(&mut self, context: QueryContext, query: pb::Query, response: &pb::Answer, now: Now, output: &mut impl Output) {
+    fn apply_response(
+        &mut self,
+        context: QueryContext,
+        query: pb::Query,
+        response: &pb::Answer,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         if let Some(error) = &response.error {
             if error.code().is_retryable() {
                 self.lookups.retry_later(context, query);
@@ -84,16 +97,19 @@ impl UserWorker {
             QueryKind::Row(row) => {
                 let cached = self.rows.insert_if_current(&context.uid, row, response.value.as_deref(), context.version);
                 match cached {
-                    // `insert_if_current` returns false if the row changed during the query. It is then not cached, so the next run queries it again.
+                    // `insert_if_current` returns false if the row changed during the query. It is then not cached, so
+                    // the next run queries it again.
                     Ok(_) => self.clear_pending_row(&context.uid, row),
                     Err(_) => self.fail_queue(&context, now, output),
                 }
             }
             QueryKind::Dedup(origin) => {
-                // Match by message id, not by payload, because a hook may have changed the payload. A duplicate with another id counts as not stored
-                // here; the append detects it later.
-                let is_same_message =
-                    |of: &pb::query::Of| matches!(of, pb::query::Of::Stored(key) if key.message_id == response.message_id);
+                // Match by message id, not by payload, because a hook may have changed the payload. A duplicate with
+                // another id counts as not stored here; the append detects it later.
+                let is_same_message = |of: &pb::query::Of| {
+                    matches!(of,
+                    pb::query::Of::Stored(key) if key.message_id == response.message_id)
+                };
                 let found = (response.number != 0 && query.of.as_ref().is_some_and(is_same_message))
                     .then_some((response.message_id, response.number));
                 let dedup = found.map_or(DedupState::NotStored, |(id, seq)| DedupState::Stored(id, seq));
@@ -117,7 +133,12 @@ impl UserWorker {
         for work in queue.items {
             match DecodedItem::decode(work.kind, &work.body) {
                 Some(DecodedItem::Connect(connect)) => {
-                    self.refused_logins.record(&connect, Reason::SYSTEM_ERROR, (Cause::Unspecified, String::new()), now.unix_ms);
+                    self.refused_logins.record(
+                        &connect,
+                        Reason::SYSTEM_ERROR,
+                        (Cause::Unspecified, String::new()),
+                        now.unix_ms,
+                    );
                     self.refuse_connect(work.origin, &connect, Reason::SYSTEM_ERROR, now, output);
                 }
                 Some(DecodedItem::Send(send)) => {
@@ -131,7 +152,8 @@ impl UserWorker {
         }
     }
 
-    /// Runs with each tick: retries failed lookups, and refuses SENDs whose deadline has passed while they waited for rows.
+    /// Runs with each tick: retries failed lookups, and refuses SENDs whose deadline has passed while they waited for
+    /// rows.
     pub fn tick(&mut self, now: Now, output: &mut impl Output) {
         self.rate_limiter.remove_idle(now.mono_ms);
         self.lookups.requeue_failed(|context| context.version = self.rows.version(&context.uid));
@@ -156,5 +178,6 @@ fn has_expired_send(user_queue: &UserQueue, now: Now) -> bool {
 
 fn is_expired_send(work_item: &WorkItem, now: Now) -> bool {
     work_item.kind == Kind::Send
-        && item::Send::decode(&work_item.body).is_ok_and(|send| now.mono_ms >= send.accepted_ms.saturating_add(millis(SEND_DEADLINE)))
+        && item::Send::decode(&work_item.body)
+            .is_ok_and(|send| now.mono_ms >= send.accepted_ms.saturating_add(millis(SEND_DEADLINE)))
 }

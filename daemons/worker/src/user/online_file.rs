@@ -1,9 +1,9 @@
-//! File of the connections that were reported to backends. When a gateway and this worker crash together, only this file shows which connections
-//! still have to be reported as ended.
+//! File of the connections that were reported to backends. When a gateway and this worker crash together, only this
+//! file shows which connections still have to be reported as ended.
 //!
-//! `<data>/online/<instance>` begins with a header. Then come frames: length, CRC-32, and changes in the order in which they happened. Reading stops
-//! at a frame that a crash has truncated. The file is rewritten at each start, after a failure, and when most of its entries are outdated. Sample:
-//! `testdata/online`.
+//! `<data>/online/<instance>` begins with a header. Then come frames: length, CRC-32, and changes in the order in which
+//! they happened. Reading stops at a frame that a crash has truncated. The file is rewritten at each start, after a
+//! failure, and when most of its entries are outdated. Sample: `testdata/online`.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -43,7 +43,8 @@ pub struct OnlineFile {
     changes: BytesMut,
     /// Number of changes in the file.
     records_in_file: usize,
-    /// Counters of changes. `last_seq`: all so far. `written_seq`: those on disk. `writing_seq`: those on disk once the current write has finished.
+    /// Counters of changes. `last_seq`: all so far. `written_seq`: those on disk. `writing_seq`: those on disk once the
+    /// current write has finished.
     last_seq: u64,
     written_seq: u64,
     writing_seq: Option<u64>,
@@ -66,11 +67,15 @@ impl OnlineFile {
             Ok(bytes) => decode_file(&bytes),
             Err(err) if err.kind() == io::ErrorKind::NotFound => HashMap::new(),
             Err(err) => {
-                tracing::warn!(%err, path = %path.display(), "cannot read the file of connections: backends may miss offline events");
+                tracing::warn!(%err, path = %path.display(),
+                    "cannot read the file of connections: backends may miss offline events");
                 HashMap::new()
             }
         };
-        let entries = conns.iter().map(|(conn, (flag, uid))| OnlineEntry { conn: *conn, flag: *flag, uid: Arc::clone(uid) }).collect();
+        let entries = conns
+            .iter()
+            .map(|(conn, (flag, uid))| OnlineEntry { conn: *conn, flag: *flag, uid: Arc::clone(uid) })
+            .collect();
         let path = Arc::new(path);
         (
             Self {
@@ -87,7 +92,8 @@ impl OnlineFile {
         )
     }
 
-    /// Adds a connection that is going to be reported. It is on disk when [`OnlineFile::written_seq`] reaches the returned number.
+    /// Adds a connection that is going to be reported. It is on disk when [`OnlineFile::written_seq`] reaches the
+    /// returned number.
     pub fn insert(&mut self, conn: ConnId, flag: DeviceFlag, uid: &Arc<str>) -> u64 {
         if self.conns.insert(conn, (flag, Arc::clone(uid))).is_none() {
             encode_insert(&mut self.changes, conn, flag, uid);
@@ -124,7 +130,8 @@ impl OnlineFile {
         }
         self.writing_seq = Some(self.last_seq);
         let changes = std::mem::take(&mut self.changes);
-        let rewrite = std::mem::take(&mut self.rewrite) || self.records_in_file > 2 * self.conns.len() + ONLINE_FILE_STALE_MAX;
+        let rewrite =
+            std::mem::take(&mut self.rewrite) || self.records_in_file > 2 * self.conns.len() + ONLINE_FILE_STALE_MAX;
         let bytes = if rewrite {
             self.records_in_file = self.conns.len();
             let mut snapshot = BytesMut::new();
@@ -142,7 +149,8 @@ impl OnlineFile {
         if let Err(err) = outcome {
             self.rewrite = true;
             if let Some(suppressed) = FAILURE_LOG.check() {
-                tracing::warn!(%err, path = %self.path.display(), suppressed, "cannot save connections: backends may miss offline events");
+                tracing::warn!(%err, path = %self.path.display(), suppressed,
+                    "cannot save connections: backends may miss offline events");
             }
         }
     }
@@ -216,8 +224,10 @@ mod tests {
     use super::*;
 
     fn describe(entries: Vec<OnlineEntry>) -> Vec<String> {
-        let mut describe: Vec<String> =
-            entries.into_iter().map(|entries| format!("{}-{}-{}", entries.uid, entries.flag.0, entries.conn.0)).collect();
+        let mut describe: Vec<String> = entries
+            .into_iter()
+            .map(|entries| format!("{}-{}-{}", entries.uid, entries.flag.0, entries.conn.0))
+            .collect();
         describe.sort_unstable();
         describe
     }
@@ -237,7 +247,11 @@ mod tests {
         assert!(entries.is_empty());
         let (ann, ben) = (Arc::from("ann"), Arc::from("ben-é"));
         assert_eq!(
-            (file.insert(ConnId(1), DeviceFlag(0), &ann), file.insert(ConnId(2), DeviceFlag(1), &ben), file.written_seq()),
+            (
+                file.insert(ConnId(1), DeviceFlag(0), &ann),
+                file.insert(ConnId(2), DeviceFlag(1), &ben),
+                file.written_seq()
+            ),
             (1, 2, 0)
         );
         flush(&mut file);

@@ -1,5 +1,6 @@
-//! Tells the backend which users go online or offline, in order. A new connection is reported only after the [`OnlineFile`] has written it to disk.
-//! A connection is removed from that file when the report of its end has reached the backend or is stored.
+//! Tells the backend which users go online or offline, in order. A new connection is reported only after the
+//! [`OnlineFile`] has written it to disk. A connection is removed from that file when the report of its end has reached
+//! the backend or is stored.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -44,7 +45,8 @@ impl OnlineReporter {
         Self { notices, file, queue: VecDeque::new(), closes_in_flight: Slab::new() }
     }
 
-    /// Queues the report of a connection that was opened or closed. When the backend has the report, [`OnlineReporter::on_settled`] returns the item `origin`.
+    /// Queues the report of a connection that was opened or closed. When the backend has the report,
+    /// [`OnlineReporter::on_settled`] returns the item `origin`.
     pub fn enqueue(&mut self, presence_change: PresenceChange<'_>, origin: Option<Origin>) {
         let PresenceChange { conn, uid, flag, online, conn_counts } = presence_change;
         let (required_seq, token) = if online {
@@ -64,8 +66,9 @@ impl OnlineReporter {
     /// Sends the reports whose connections are on disk.
     pub fn flush(&mut self, encoder: &mut Encoder, now: Now) {
         while self.queue.front().is_some_and(|report| report.required_seq <= self.file.written_seq())
-            && let Some(QueuedReport { entry, online, conn_counts: (device_conn_count, total_conn_count), token, .. }) =
-                self.queue.pop_front()
+            && let Some(QueuedReport {
+                entry, online, conn_counts: (device_conn_count, total_conn_count), token, ..
+            }) = self.queue.pop_front()
         {
             let last_spooled_ms = self.notices.take_last_spooled_ms();
             let notice = item::OnlineNotice {

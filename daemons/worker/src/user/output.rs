@@ -33,19 +33,39 @@ pub struct Links {
 }
 
 impl Links {
-    pub fn new(gateways: LinkSet, channels: LinkSet, reporter: Option<OnlineReporter>, peers: Peers, fault: Fault) -> Self {
-        Self { gateways, channels, peers, reporter, extra_acks: HashMap::new(), lookups: Vec::new(), encoder: Encoder::default(), fault }
+    pub fn new(
+        gateways: LinkSet,
+        channels: LinkSet,
+        reporter: Option<OnlineReporter>,
+        peers: Peers,
+        fault: Fault,
+    ) -> Self {
+        Self {
+            gateways,
+            channels,
+            peers,
+            reporter,
+            extra_acks: HashMap::new(),
+            lookups: Vec::new(),
+            encoder: Encoder::default(),
+            fault,
+        }
     }
 
     /// Number of items that receivers have not settled.
     pub fn pending(&self) -> usize {
-        self.gateways.pending_count() + self.channels.pending_count() + self.reporter.as_ref().map_or(0, OnlineReporter::pending)
+        self.gateways.pending_count()
+            + self.channels.pending_count()
+            + self.reporter.as_ref().map_or(0, OnlineReporter::pending)
     }
 
     /// Handles tokens of items that other processes have settled.
     pub fn on_settled(&mut self, tokens: &[u64]) {
         for token in tokens {
-            let origin = self.reporter.as_mut().map_or_else(|| Origin::from_token(*token), |reporter| reporter.on_settled(*token));
+            let origin = self
+                .reporter
+                .as_mut()
+                .map_or_else(|| Origin::from_token(*token), |reporter| reporter.on_settled(*token));
             if let Some(origin) = origin {
                 self.settle(origin);
             }
@@ -109,7 +129,13 @@ impl Output for Links {
         self.send_to_gateway(conn, Kind::Sendack, ack, origin.token());
     }
 
-    fn forward_to_channel(&mut self, bucket: Bucket, send: &item::ChannelSend<'_>, device: Option<item::Device<'_>>, origin: Origin) {
+    fn forward_to_channel(
+        &mut self,
+        bucket: Bucket,
+        send: &item::ChannelSend<'_>,
+        device: Option<item::Device<'_>>,
+        origin: Origin,
+    ) {
         trace::record_response(Step::Checked, send.message.message_id, Reason::SUCCESS);
         self.peers.resume_item(origin);
         self.fault.check(send.message.payload);

@@ -1,4 +1,5 @@
-//! Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those of its own gateway.
+//! Items that wait until sessions are reported: a CONNECT waits for the sessions of all gateways, a SEND for those of
+//! its own gateway.
 
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
@@ -40,10 +41,12 @@ impl UserWorker {
         }
     }
 
-    /// Settles a parked CONNECT and the end of its connection. Returns false if no CONNECT of this connection is parked.
+    /// Settles a parked CONNECT and the end of its connection. Returns false if no CONNECT of this connection is
+    /// parked.
     pub(super) fn cancel_parked_connect(&mut self, conn: ConnId, closed: Origin, output: &mut impl Output) -> bool {
-        let is_its_connect =
-            |work: &WorkItem| work.kind == Kind::Connect && item::Connect::decode(&work.body).is_ok_and(|connect| connect.conn == conn);
+        let is_its_connect = |work: &WorkItem| {
+            work.kind == Kind::Connect && item::Connect::decode(&work.body).is_ok_and(|connect| connect.conn == conn)
+        };
         let Some(index) = self.parked.iter().position(is_its_connect) else { return false };
         if let Some(work_item) = self.parked.remove(index) {
             output.settle(work_item.origin);

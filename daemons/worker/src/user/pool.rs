@@ -1,4 +1,5 @@
-//! Connects the decisions of [`UserWorker`] to the event loop of the pool. The lookups from one round of the loop are sent in one request.
+//! Connects the decisions of [`UserWorker`] to the event loop of the pool. The lookups from one round of the loop are
+//! sent in one request.
 
 use std::io;
 use std::sync::Arc;
@@ -77,7 +78,9 @@ impl PoolHandler for UserPool {
     fn on_table(&mut self, table: &Table, previous: &Table, now: Now) {
         let pool = self.instance.daemon;
         let changed = !table.has_same_owners(previous, pool);
-        let is_owned = |uid: &str| table.owner(pool, Bucket::for_key(uid)).is_none_or(|owner| owner == self.instance.process_addr());
+        let is_owned = |uid: &str| {
+            table.owner(pool, Bucket::for_key(uid)).is_none_or(|owner| owner == self.instance.process_addr())
+        };
         self.users.retain_owned_restored(is_owned, &mut self.links);
         self.users.on_table(table, changed, now, &mut self.links);
         if !table.is_moving(pool) && (changed || previous.is_moving(pool)) {
@@ -129,7 +132,9 @@ impl PoolHandler for UserPool {
 
     fn on_reply(&mut self, reply: Reply, now: Now) {
         match reply {
-            Reply::Lookup(request_id, responses) => self.users.on_lookup_done(request_id, responses, now, &mut self.links),
+            Reply::Lookup(request_id, responses) => {
+                self.users.on_lookup_done(request_id, responses, now, &mut self.links)
+            }
             Reply::FileWrite(outcome) => {
                 if let Some(reporter) = &mut self.links.reporter {
                     reporter.file.finish_write(outcome);
@@ -189,7 +194,11 @@ impl UserPool {
     fn logins(&self, request: &LoginsRequest) -> LoginsReply {
         let online = u32::try_from(self.users.presence().users()).unwrap_or(u32::MAX);
         let (uid, limit) = (&request.uid, request.limit as usize);
-        LoginsReply { online, refused: self.users.refused_logins().latest(uid, limit), logouts: self.users.logouts().latest(uid, limit) }
+        LoginsReply {
+            online,
+            refused: self.users.refused_logins().latest(uid, limit),
+            logouts: self.users.logouts().latest(uid, limit),
+        }
     }
 
     fn online_conns(&self, uids: &[String]) -> Option<Vec<OnlineConn>> {

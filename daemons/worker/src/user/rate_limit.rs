@@ -1,14 +1,16 @@
-//! Limits the messages per second that a user may send over all connections together (`limits.messagesPerSecond`). No I/O, no clocks.
+//! Limits the messages per second that a user may send over all connections together (`limits.messagesPerSecond`). No
+//! I/O, no clocks.
 //!
-//! Each user has one number: the time until which past messages have used up the allowance (generic cell rate algorithm). Each message moves this
-//! time forward: with a limit of 10 per second, by 100 ms. If this time would then be more than one burst in the future, the message is refused and
-//! the time stays unchanged.
+//! Each user has one number: the time until which past messages have used up the allowance (generic cell rate
+//! algorithm). Each message moves this time forward: with a limit of 10 per second, by 100 ms. If this time would then
+//! be more than one burst in the future, the message is refused and the time stays unchanged.
 
 use std::time::Duration;
 
 use hashbrown::HashMap;
 
-/// Size of a burst: a user may send the allowance for this much time at once. This is for clients that were offline and then send their whole queue.
+/// Size of a burst: a user may send the allowance for this much time at once. This is for clients that were offline and
+/// then send their whole queue.
 const BURST_WINDOW: Duration = Duration::from_secs(5);
 /// Smallest burst, for low limits. Unit: messages.
 const BURST_MESSAGES_MIN: u64 = 20;
@@ -36,7 +38,8 @@ impl RateLimiter {
     /// Counts a message that a gateway accepted at `accepted_ms`. Returns false if it exceeds the limit.
     pub fn try_acquire(&mut self, uid: &str, accepted_ms: u64) -> bool {
         let now_us = accepted_ms.saturating_mul(1000);
-        let burst_us = u64::try_from(BURST_WINDOW.as_micros()).unwrap_or(u64::MAX).max(self.interval_us * BURST_MESSAGES_MIN);
+        let burst_us =
+            u64::try_from(BURST_WINDOW.as_micros()).unwrap_or(u64::MAX).max(self.interval_us * BURST_MESSAGES_MIN);
         let used_until = self.used_until_us.get(uid).copied().unwrap_or(0).max(now_us) + self.interval_us;
         let fits = used_until - now_us <= burst_us;
         if fits {

@@ -1,6 +1,6 @@
-//! Connections that this worker reported to the backend before a restart. If no gateway has such a connection any more, it ended while the worker was
-//! not running. Its end is reported to the backend before a new connection is accepted. So a user who has reconnected is not reported offline after
-//! the new login.
+//! Connections that this worker reported to the backend before a restart. If no gateway has such a connection any more,
+//! it ended while the worker was not running. Its end is reported to the backend before a new connection is accepted.
+//! So a user who has reconnected is not reported offline after the new login.
 
 use hashbrown::HashSet;
 use wk_link::item::ConnClosed;
@@ -22,8 +22,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Handles the end of a connection that is not known. Returns true if it has to be reported to the backend. `replay`: before a restart, this
-    /// worker may have forgotten the connection without reporting its end.
+    /// Handles the end of a connection that is not known. Returns true if it has to be reported to the backend.
+    /// `replay`: before a restart, this worker may have forgotten the connection without reporting its end.
     pub(super) fn should_report_close(&mut self, conn: ConnId, replay: bool) -> bool {
         if let Some(index) = self.unconfirmed.iter().position(|entry| entry.conn == conn) {
             self.unconfirmed.swap_remove(index);
@@ -54,7 +54,13 @@ impl UserWorker {
         for entry in std::mem::take(&mut self.recovery.unconfirmed) {
             if self.presence.get(entry.conn).is_none() {
                 let conn_closed = ConnClosed { conn: entry.conn, uid: &entry.uid, device_flag: entry.flag };
-                self.report_presence(&Session::from_closed(&conn_closed, GatewayIncarnation::default()), false, None, now, output);
+                self.report_presence(
+                    &Session::from_closed(&conn_closed, GatewayIncarnation::default()),
+                    false,
+                    None,
+                    now,
+                    output,
+                );
                 self.recovery.reported_closed.insert(entry.conn);
             }
         }

@@ -7,13 +7,13 @@ use wk_types::hash::hash_payload;
 
 use crate::limits::REFUSED_LOGINS_MAX;
 
-/// One entry for each user, device class and cause, with a count of repetitions. Above [`REFUSED_LOGINS_MAX`], a new entry replaces the one that
-/// was not repeated for the longest time.
+/// One entry for each user, device class and cause, with a count of repetitions. Above [`REFUSED_LOGINS_MAX`], a new
+/// entry replaces the one that was not repeated for the longest time.
 #[derive(Debug, Default)]
 pub struct RefusedLogins {
     entries: Vec<RefusedLogin>,
-    /// Hashes of the users, in the order of the entries. They make the search fast, because it runs for each refused login on the thread that
-    /// handles all messages.
+    /// Hashes of the users, in the order of the entries. They make the search fast, because it runs for each refused
+    /// login on the thread that handles all messages.
     hashes: Vec<u64>,
 }
 
@@ -25,7 +25,9 @@ impl RefusedLogins {
         let cause = i32::from(cause);
         let hash = hash_payload(connect.uid.as_bytes());
         let is_same = |entry: &RefusedLogin| {
-            entry.uid == connect.uid && (entry.device_flag, entry.reason, entry.cause) == (flag, code, cause) && entry.detail == detail
+            entry.uid == connect.uid
+                && (entry.device_flag, entry.reason, entry.cause) == (flag, code, cause)
+                && entry.detail == detail
         };
         if let Some((_, entry)) =
             self.hashes.iter().zip(&mut self.entries).find(|(entry_hash, entry)| **entry_hash == hash && is_same(entry))
@@ -49,7 +51,9 @@ impl RefusedLogins {
         if self.entries.len() < REFUSED_LOGINS_MAX {
             self.entries.push(entry);
             self.hashes.push(hash);
-        } else if let Some((entry_hash, oldest)) = self.hashes.iter_mut().zip(&mut self.entries).min_by_key(|(_, entry)| entry.last_ms) {
+        } else if let Some((entry_hash, oldest)) =
+            self.hashes.iter_mut().zip(&mut self.entries).min_by_key(|(_, entry)| entry.last_ms)
+        {
             (*entry_hash, *oldest) = (hash, entry);
         }
     }
@@ -57,7 +61,8 @@ impl RefusedLogins {
     /// Latest entries, newest first. `uid`: only those of this user; empty: all.
     #[must_use]
     pub fn latest(&self, uid: &str, limit: usize) -> Vec<RefusedLogin> {
-        let mut found: Vec<&RefusedLogin> = self.entries.iter().filter(|entry| uid.is_empty() || entry.uid == uid).collect();
+        let mut found: Vec<&RefusedLogin> =
+            self.entries.iter().filter(|entry| uid.is_empty() || entry.uid == uid).collect();
         found.sort_by_key(|entry| std::cmp::Reverse(entry.last_ms));
         found.into_iter().take(limit).cloned().collect()
     }
@@ -93,7 +98,11 @@ mod tests {
             refuse(&mut refused_logins, uid, flag, now_ms);
         }
         let latest = |uid, limit| {
-            refused_logins.latest(uid, limit).iter().map(|entry| (entry.device_flag, entry.count, entry.first_ms)).collect::<Vec<_>>()
+            refused_logins
+                .latest(uid, limit)
+                .iter()
+                .map(|entry| (entry.device_flag, entry.count, entry.first_ms))
+                .collect::<Vec<_>>()
         };
         assert_eq!(latest("ann", 9), [(2, 1, 40), (1, 2, 10)]);
         assert_eq!((latest("", 2), latest("carla", 9)), (vec![(2, 1, 40), (1, 2, 10)], vec![]));

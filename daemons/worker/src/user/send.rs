@@ -11,8 +11,8 @@ use super::cache::Restrictions;
 /// Checks a SEND and writes its plaintext to `plaintext`.
 ///
 /// # Errors
-/// Reason 25 for a muted sender, 11 for a user of the chat demo who writes to a channel outside the demo session, 16 for an illegal channel id, 9 for
-/// a payload that cannot be decrypted.
+/// Reason 25 for a muted sender, 11 for a user of the chat demo who writes to a channel outside the demo session, 16
+/// for an illegal channel id, 9 for a payload that cannot be decrypted.
 pub fn check_and_decrypt(
     send: &item::Send<'_>,
     keys: Option<&SessionKeys>,
@@ -24,8 +24,8 @@ pub fn check_and_decrypt(
         return Err(Reason::SEND_BAN);
     }
     // Users of the demo may not use other channel types, because such channels would outlive the session.
-    let outlives_demo =
-        !matches!(send.channel_type, ChannelType::PERSON | ChannelType::GROUP) && wk_types::demo::parse_session(send.uid).is_some();
+    let outlives_demo = !matches!(send.channel_type, ChannelType::PERSON | ChannelType::GROUP)
+        && wk_types::demo::parse_session(send.uid).is_some();
     if outlives_demo || !wk_types::demo::can_send_to(send.uid, send.channel_id) {
         return Err(Reason::NOT_ALLOW_SEND);
     }
@@ -33,7 +33,9 @@ pub fn check_and_decrypt(
     wk_wire::ids::check_send(&send_ref)?;
     match keys {
         // A client may send an unencrypted payload on purpose (`docs/protocol/client.md` §10.4).
-        Some(keys) if !send_ref.setting.no_encrypt() => keys.open_send(&send_ref, plaintext).map_err(wk_wire::crypto::PayloadError::reason),
+        Some(keys) if !send_ref.setting.no_encrypt() => {
+            keys.open_send(&send_ref, plaintext).map_err(wk_wire::crypto::PayloadError::reason)
+        }
         _ => {
             plaintext.extend_from_slice(send.payload);
             Ok(())
@@ -108,10 +110,20 @@ pub(crate) mod tests {
         assert_eq!(check_and_decrypt(&sample_send("u2", b"x"), None, Restrictions::default(), &mut plaintext), Ok(()));
         assert_eq!(plaintext, b"x");
         let visitor = |to| item::Send { uid: "demo-ann-0123456789ab", ..sample_send(to, b"x") };
-        assert_eq!(check_and_decrypt(&visitor("u2"), None, Restrictions::default(), &mut plaintext), Err(Reason::NOT_ALLOW_SEND));
-        assert_eq!(check_and_decrypt(&visitor("demo-ben-0123456789ab"), None, Restrictions::default(), &mut plaintext), Ok(()));
-        let service_send = item::Send { channel_type: ChannelType::CUSTOMER_SERVICE, ..visitor("demo-team-0123456789ab") };
-        assert_eq!(check_and_decrypt(&service_send, None, Restrictions::default(), &mut plaintext), Err(Reason::NOT_ALLOW_SEND));
+        assert_eq!(
+            check_and_decrypt(&visitor("u2"), None, Restrictions::default(), &mut plaintext),
+            Err(Reason::NOT_ALLOW_SEND)
+        );
+        assert_eq!(
+            check_and_decrypt(&visitor("demo-ben-0123456789ab"), None, Restrictions::default(), &mut plaintext),
+            Ok(())
+        );
+        let service_send =
+            item::Send { channel_type: ChannelType::CUSTOMER_SERVICE, ..visitor("demo-team-0123456789ab") };
+        assert_eq!(
+            check_and_decrypt(&service_send, None, Restrictions::default(), &mut plaintext),
+            Err(Reason::NOT_ALLOW_SEND)
+        );
     }
 
     #[test]

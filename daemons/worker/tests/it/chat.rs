@@ -22,7 +22,10 @@ fn success_ack(id: i64, seq: u64) -> Ack {
 fn add_members(list: pb::List, id: &str, kind: u32, members: &[&str]) -> ChangeRequest {
     let channel = Some(pb::ChannelRef { id: id.to_owned(), r#type: kind });
     let list = Some(pb::ListKey { list: list.into(), channel });
-    let change = pb::command::Change::Add(pb::ListChange { list, members: members.iter().map(|member| (*member).to_owned()).collect() });
+    let change = pb::command::Change::Add(pb::ListChange {
+        list,
+        members: members.iter().map(|member| (*member).to_owned()).collect(),
+    });
     ChangeRequest { commands: vec![pb::Command { routing_id: id.to_owned(), change: Some(change) }] }
 }
 
@@ -54,7 +57,10 @@ async fn run_chat_scenario(window: Window) {
     }
     // The sender's other device gets them too, under the id of the peer. The sending connection gets none.
     let own_copies = gateway.wait_recvs(&u1_pc, 20).await;
-    assert_eq!((own_copies.len(), own_copies[0].0.channel_id.as_str(), own_copies[0].0.flags.red_dot()), (20, "u2", false));
+    assert_eq!(
+        (own_copies.len(), own_copies[0].0.channel_id.as_str(), own_copies[0].0.flags.red_dot()),
+        (20, "u2", false)
+    );
     assert_eq!(gateway.received(&u1).len(), 0);
     // A message to a group without and with membership, and an unstored message.
     gateway.send(&u1, 101, ("g1", GROUP), 2, b"nobody");
@@ -66,7 +72,8 @@ async fn run_chat_scenario(window: Window) {
     gateway.send(&u1, 103, ("g1", GROUP), 3, b"fleeting");
     assert_eq!((gateway.wait_ack(102).await, gateway.wait_ack(103).await), (success_ack(102, 1), success_ack(103, 0)));
     let received = gateway.wait_recvs(&u2, 22).await;
-    let tail: Vec<_> = received[20..].iter().map(|(recv, item)| (recv.message_id, recv.message_seq, item.as_slice())).collect();
+    let tail: Vec<_> =
+        received[20..].iter().map(|(recv, item)| (recv.message_id, recv.message_seq, item.as_slice())).collect();
     assert_eq!(tail, [(102, 1, b"all".as_slice()), (103, 0, b"fleeting")]);
     assert_eq!(test_node.cluster.message_ids("u2@u1", 1), (1..=20).collect::<Vec<_>>());
     assert_eq!(test_node.cluster.message_ids("g1", 2), [102]);
@@ -90,7 +97,8 @@ async fn tokens_kicks_and_presence() {
     let gateway = &test_node.gateway;
     assert_eq!(gateway.login(1, "u1", "old", "t1").await.err(), Some(Reason::AUTH_FAIL));
     let mut admin = UserAdminClient::new(wk_rpc::dial(test_node.socket(Pool::User)).await.unwrap());
-    let token = |token: &str| SetTokenRequest { uid: "u1".into(), token: token.into(), device_flag: 1, device_level: 1 };
+    let token =
+        |token: &str| SetTokenRequest { uid: "u1".into(), token: token.into(), device_flag: 1, device_level: 1 };
     assert_eq!(admin.set_token(token("t1")).await.unwrap().into_inner().status, 200);
     let old = gateway.login(2, "u1", "old", "t1").await.unwrap();
     assert_eq!(gateway.login(3, "u1", "new", "x").await.err(), Some(Reason::AUTH_FAIL));

@@ -41,7 +41,8 @@ pub(crate) struct State {
     pub(crate) drop_append_replies: bool,
     /// Features of the cluster.
     pub(crate) features: u32,
-    /// Payloads of competing edits by a backend. Before each requested edit, one of them is written to the same message.
+    /// Payloads of competing edits by a backend. Before each requested edit, one of them is written to the same
+    /// message.
     pub(crate) competing_edits: Vec<&'static [u8]>,
     /// Edits that were stored.
     pub(crate) edits: usize,
@@ -61,7 +62,12 @@ impl FakeCluster {
 
     /// Message ids of a channel in the order of the log.
     pub(crate) fn message_ids(&self, id: &str, kind: u32) -> Vec<i64> {
-        self.0.lock().log.get(&(id.to_owned(), kind)).map(|rows| rows.iter().map(|row| row.0).collect()).unwrap_or_default()
+        self.0
+            .lock()
+            .log
+            .get(&(id.to_owned(), kind))
+            .map(|rows| rows.iter().map(|row| row.0).collect())
+            .unwrap_or_default()
     }
 }
 
@@ -69,14 +75,17 @@ impl State {
     fn query(&self, query: pb::Query) -> pb::Answer {
         use pb::query::Of;
         match query.of.unwrap() {
-            Of::Row(key) => pb::Answer { value: self.rows.get(&(key.table, key.id, key.sub)).cloned(), ..pb::Answer::default() },
+            Of::Row(key) => {
+                pb::Answer { value: self.rows.get(&(key.table, key.id, key.sub)).cloned(), ..pb::Answer::default() }
+            }
             Of::Contains(member) => {
                 let is_member = self.list(&member.list.unwrap()).is_some_and(|set| set.contains(&member.member));
                 pb::Answer { number: u64::from(is_member), ..pb::Answer::default() }
             }
-            Of::Count(list) => {
-                pb::Answer { number: self.list(&list).map_or(0, |s| u64::try_from(s.len()).unwrap()), ..pb::Answer::default() }
-            }
+            Of::Count(list) => pb::Answer {
+                number: self.list(&list).map_or(0, |s| u64::try_from(s.len()).unwrap()),
+                ..pb::Answer::default()
+            },
             Of::Stored(key) => {
                 let channel = key.channel.unwrap();
                 let seq = self.seq(&(channel.id, channel.r#type), key.message_id).unwrap_or(0);
@@ -106,8 +115,12 @@ impl State {
             let group = usize::from(bucket.index()) % GROUPS;
             self.applied[group] += 1;
             let index = self.applied[group];
-            let mut appended =
-                pb::ChannelAppended { group: u32::try_from(group).unwrap(), index, timestamp: 1_700_000_000, ..Default::default() };
+            let mut appended = pb::ChannelAppended {
+                group: u32::try_from(group).unwrap(),
+                index,
+                timestamp: 1_700_000_000,
+                ..Default::default()
+            };
             let mut seqs = Vec::new();
             let mut senders = Vec::new();
             let mut names = Vec::new();
@@ -158,12 +171,14 @@ impl State {
     }
 
     fn journal(&self, req: &pb::JournalRequest) -> pb::JournalReply {
-        let rows = self.journal.range((req.group, req.after + 1)..(req.group + 1, 0)).filter(|((_, index), (key, ..))| {
-            let kind = wk_types::ChannelType(u8::try_from(key.1).unwrap());
-            let bucket = wk_types::ChannelKey::new(key.0.as_str(), kind).bucket();
-            let position = req.buckets.iter().position(|candidate| *candidate == u32::from(bucket.index()));
-            req.buckets.is_empty() || position.is_some_and(|position| req.after_each.get(position).is_none_or(|after| index > after))
-        });
+        let rows =
+            self.journal.range((req.group, req.after + 1)..(req.group + 1, 0)).filter(|((_, index), (key, ..))| {
+                let kind = wk_types::ChannelType(u8::try_from(key.1).unwrap());
+                let bucket = wk_types::ChannelKey::new(key.0.as_str(), kind).bucket();
+                let position = req.buckets.iter().position(|candidate| *candidate == u32::from(bucket.index()));
+                req.buckets.is_empty()
+                    || position.is_some_and(|position| req.after_each.get(position).is_none_or(|after| index > after))
+            });
         let entries = rows.map(|((_, index), (key, seqs, senders, names))| {
             let mut records = BytesMut::new();
             for seq in seqs {
@@ -192,7 +207,10 @@ impl State {
     pub(crate) fn message(&self, channel: &ChannelKey, id: i64) -> (Vec<u8>, u32) {
         let bytes = &self.log[channel].iter().find(|row| row.0 == id).unwrap().1;
         let message = Message::decode(bytes).unwrap();
-        (message.payload.to_vec(), EditInfo::read(&bytes[message.encoded_len()..]).map_or(0, |edit_info| edit_info.version))
+        (
+            message.payload.to_vec(),
+            EditInfo::read(&bytes[message.encoded_len()..]).map_or(0, |edit_info| edit_info.version),
+        )
     }
 
     fn read(&self, req: &pb::ReadRequest) -> pb::ReadReply {
@@ -222,8 +240,10 @@ impl State {
         if version != req.expected_version {
             return pb::EditReply { result: pb::EditResult::Conflict.into(), version, time_ms: 0 };
         }
-        let mut edit_info = BytesMut::from(&encode_with_original_hash(&Message { payload: &req.payload, ..message }, Some(1))[..]);
-        EditInfo { version: version + 1, time_ms: 5, request_hash, change: pb::MessageChange::Unspecified }.encode(&mut edit_info);
+        let mut edit_info =
+            BytesMut::from(&encode_with_original_hash(&Message { payload: &req.payload, ..message }, Some(1))[..]);
+        EditInfo { version: version + 1, time_ms: 5, request_hash, change: pb::MessageChange::Unspecified }
+            .encode(&mut edit_info);
         *bytes = edit_info.to_vec();
         self.edits += 1;
         pb::EditReply { result: pb::EditResult::Done.into(), version: version + 1, time_ms: 5 }
@@ -241,7 +261,9 @@ impl State {
             }
             Op::Lookup(req) => {
                 self.lookups += 1;
-                ReplyResult::Lookup(pb::LookupReply { answers: req.queries.into_iter().map(|query| self.query(query)).collect() })
+                ReplyResult::Lookup(pb::LookupReply {
+                    answers: req.queries.into_iter().map(|query| self.query(query)).collect(),
+                })
             }
             Op::Propose(req) => {
                 self.propose(req.commands);
@@ -264,19 +286,28 @@ impl State {
                     index: *index,
                     remove: false,
                 });
-                ReplyResult::LoadCursors(pb::LoadCursorsReply { cursors: cursors.collect(), applied: self.applied.to_vec() })
+                ReplyResult::LoadCursors(pb::LoadCursorsReply {
+                    cursors: cursors.collect(),
+                    applied: self.applied.to_vec(),
+                })
             }
             Op::Scan(req) => {
                 let set = self.list(&req.list.unwrap()).cloned().unwrap_or_default();
-                let members =
-                    set.into_iter().filter(|member| *member > req.after).map(|uid| pb::Member { uid, ..pb::Member::default() }).collect();
+                let members = set
+                    .into_iter()
+                    .filter(|member| *member > req.after)
+                    .map(|uid| pb::Member { uid, ..pb::Member::default() })
+                    .collect();
                 ReplyResult::Scan(pb::ScanReply { members, more: false })
             }
             Op::Read(req) => ReplyResult::Read(self.read(&req)),
-            Op::Events(req) => ReplyResult::Events(pb::EventsReply { events: vec![pb::Events::default(); req.of.len()] }),
+            Op::Events(req) => {
+                ReplyResult::Events(pb::EventsReply { events: vec![pb::Events::default(); req.of.len()] })
+            }
             Op::Edit(req) => {
                 if let Some(payload) = self.competing_edits.pop() {
-                    let competing = pb::EditRequest { payload: payload.into(), request_id: "a backend".into(), ..req.clone() };
+                    let competing =
+                        pb::EditRequest { payload: payload.into(), request_id: "a backend".into(), ..req.clone() };
                     assert_eq!(self.edit(&competing).result(), pb::EditResult::Done);
                 }
                 ReplyResult::Edit(self.edit(&req))

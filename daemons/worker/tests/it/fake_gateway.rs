@@ -11,7 +11,9 @@ use tokio_util::task::TaskTracker;
 use wk_link::item::{Body as _, Connack, Connect, Encoder, FrameOut, Kick, Receipt, Send, Sendack, Session};
 use wk_link::ring::Window;
 use wk_link::sender::Ticket;
-use wk_link::{Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, Preamble};
+use wk_link::{
+    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, Preamble,
+};
 use wk_rpc::TableWatch;
 use wk_rpc::clock::monotonic_ms;
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};
@@ -65,7 +67,8 @@ impl Handler for Receiver {
             match delivery.kind {
                 Kind::Connack => {
                     let item = Connack::decode(&delivery.body).unwrap();
-                    let connack = (item.reason, item.server_key.to_owned(), item.salt.to_owned(), delivery.body.clone());
+                    let connack =
+                        (item.reason, item.server_key.to_owned(), item.salt.to_owned(), delivery.body.clone());
                     state.connacks.insert(item.conn, connack);
                 }
                 Kind::Sendack => {
@@ -96,7 +99,9 @@ struct Snapshot(Arc<Mutex<State>>);
 impl Preamble for Snapshot {
     fn items(&self, _to: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
         let mut items = vec![(Kind::SnapshotBegin, Bucket::default(), Bytes::new())];
-        items.extend(self.0.lock().sessions.values().map(|(uid, body)| (Kind::SessionUp, Bucket::for_key(uid), body.clone())));
+        items.extend(
+            self.0.lock().sessions.values().map(|(uid, body)| (Kind::SessionUp, Bucket::for_key(uid), body.clone())),
+        );
         items.push((Kind::SnapshotEnd, Bucket::default(), Bytes::new()));
         items
     }

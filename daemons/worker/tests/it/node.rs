@@ -47,14 +47,25 @@ pub(crate) fn instance_name(daemon: Daemon) -> InstanceName {
 impl TestNode {
     pub(crate) async fn start(window: Window, configure: impl FnOnce(&mut wk_config::Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = wk_config::Config { data_dir: dir.path().join("data").display().to_string(), ..wk_config::Config::default() };
+        let mut config = wk_config::Config {
+            data_dir: dir.path().join("data").display().to_string(),
+            ..wk_config::Config::default()
+        };
         configure(&mut config);
         let table = watch::channel(Arc::new(Table::default())).0;
         let watch = TableWatch::from_channel(table.subscribe());
         let cluster = FakeCluster::default();
         let gateway = FakeGateway::start(watch, 77, &dir.path().join("gateway.sock"), window);
-        let mut node =
-            Self { cluster, gateway, config: Arc::new(config), window, instances: BTreeMap::new(), table, workers: BTreeMap::new(), dir };
+        let mut node = Self {
+            cluster,
+            gateway,
+            config: Arc::new(config),
+            window,
+            instances: BTreeMap::new(),
+            table,
+            workers: BTreeMap::new(),
+            dir,
+        };
         node.cluster.serve(&node.dir.path().join("cluster.sock"));
         node.instances.insert("cluster@0".into(), (1, node.dir.path().join("cluster.sock")));
         node.instances.insert("gateway@0".into(), (77, node.dir.path().join("gateway.sock")));
@@ -96,7 +107,10 @@ impl TestNode {
             drop(wk_rpc::serve(listener, routes, options, std::future::pending()).await);
         });
         self.instances.insert(instance.to_string(), (incarnation, socket));
-        self.workers.insert(pool, Worker { running, server, stop: context.stop.clone(), stop_links: context.stop_links.clone() });
+        self.workers.insert(
+            pool,
+            Worker { running, server, stop: context.stop.clone(), stop_links: context.stop_links.clone() },
+        );
         self.publish_table();
     }
 
@@ -142,9 +156,18 @@ impl TestNode {
             pid: 1,
             ..pb::Instance::default()
         });
-        let daemons =
-            [Daemon::Cluster, Daemon::Gateway, Daemon::Worker(Pool::User), Daemon::Worker(Pool::Channel), Daemon::Worker(Pool::Push)];
-        let pools = daemons.iter().map(|daemon| pb::PoolSlots { daemon: daemon.to_string(), slots: vec![0], ..Default::default() });
+        let daemons = [
+            Daemon::Cluster,
+            Daemon::Gateway,
+            Daemon::Worker(Pool::User),
+            Daemon::Worker(Pool::Channel),
+            Daemon::Worker(Pool::Push),
+        ];
+        let pools = daemons.iter().map(|daemon| pb::PoolSlots {
+            daemon: daemon.to_string(),
+            slots: vec![0],
+            ..Default::default()
+        });
         let (instances, pools) = (instances.collect(), pools.collect());
         let table = pb::Table { epoch: 1, node_id: 1, admitted: true, instances, pools, ..pb::Table::default() };
         self.table.send_replace(Arc::new(Table::from(table)));

@@ -15,11 +15,14 @@ async fn start() -> (TestNode, Client, Client) {
     (test_node, u1, u2)
 }
 
-/// Checks that all messages `1..=last` are acknowledged, stored once and in order, and received at least once. Their first deliveries must be in
-/// order.
+/// Checks that all messages `1..=last` are acknowledged, stored once and in order, and received at least once. Their
+/// first deliveries must be in order.
 async fn assert_all_delivered(test_node: &TestNode, to: &Client, last: i64) {
     for id in 1..=last {
-        assert_eq!(test_node.gateway.wait_ack(id).await, Ack { stored_id: id, seq: u64::try_from(id).unwrap(), reason: Reason::SUCCESS });
+        assert_eq!(
+            test_node.gateway.wait_ack(id).await,
+            Ack { stored_id: id, seq: u64::try_from(id).unwrap(), reason: Reason::SUCCESS }
+        );
     }
     assert_eq!(test_node.cluster.message_ids("u2@u1", 1), (1..=last).collect::<Vec<_>>());
     let first_deliveries = eventually(|| {
@@ -110,6 +113,7 @@ async fn drain_delivers_everything_and_saves_cursors() {
     let state = node.cluster.0.lock();
     let bucket = wk_types::Bucket::for_key("u2@u1").index();
     let group = u32::from(bucket) % 4;
-    let last = state.journal.keys().filter(|(entry_group, _)| *entry_group == group).map(|(_, index)| *index).max().unwrap();
+    let last =
+        state.journal.keys().filter(|(entry_group, _)| *entry_group == group).map(|(_, index)| *index).max().unwrap();
     assert!(state.cursors[&("dispatch".to_owned(), group, u32::from(bucket))] >= last);
 }

@@ -1,4 +1,5 @@
-//! Tests that the text of an ending stream is written into its message once, also with repeated ends and concurrent edits.
+//! Tests that the text of an ending stream is written into its message once, also with repeated ends and concurrent
+//! edits.
 
 use std::sync::Arc;
 
@@ -41,8 +42,14 @@ async fn start_stream_in(id: &str, kind: u32, payload: &[u8]) -> Fixture {
         ..node::Instance::default()
     };
     let pool = node::PoolSlots { daemon: "cluster".into(), slots: vec![0], ..node::PoolSlots::default() };
-    let table =
-        node::Table { epoch: 1, node_id: 1, admitted: true, instances: vec![instance], pools: vec![pool], ..node::Table::default() };
+    let table = node::Table {
+        epoch: 1,
+        node_id: 1,
+        admitted: true,
+        instances: vec![instance],
+        pools: vec![pool],
+        ..node::Table::default()
+    };
     let table = watch::channel(Arc::new(Table::from(table))).0;
     let client = ClusterDataClient::connect(TableWatch::from_channel(table.subscribe()));
     let message = Message {
@@ -73,7 +80,8 @@ impl Fixture {
     /// Ends a stream with this text. Returns the message id and version in the edit notice for clients.
     async fn end_stream_with_no(&self, client_msg_no: &str, text: &str) -> Option<(i64, u32)> {
         let stream = pb::EventsOf { channel: Some(self.channel.clone()), client_msg_no: client_msg_no.into() };
-        let completed = complete_message(&self.client, &StreamEnd { stream, text: text.into(), failed: false }).await.unwrap()?;
+        let completed =
+            complete_message(&self.client, &StreamEnd { stream, text: text.into(), failed: false }).await.unwrap()?;
         // Other clients get the message as it is stored.
         assert_eq!((completed.message_seq, completed.timestamp_s), (1, 1_700_000_000));
         assert_eq!(Message::decode(&completed.message).unwrap().payload, self.stored().0.as_bytes());

@@ -1,5 +1,6 @@
-//! Benchmark of what apps request when they are opened: login, conversations, commands, history. It measures the CPU time of all processes of the
-//! server for one request. With `--original`, the original server gets the same requests in turns.
+//! Benchmark of what apps request when they are opened: login, conversations, commands, history. It measures the CPU
+//! time of all processes of the server for one request. With `--original`, the original server gets the same requests
+//! in turns.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -50,7 +51,8 @@ impl Bench {
     /// CPU time for each kind of request, and for one app launch with 200 groups.
     pub(super) fn app_launch(&self, original: Option<&Path>) -> anyhow::Result<()> {
         self.with_node("opening", &self.config, |node| {
-            let original_server = original.map(|program| OriginalServer::start(program, self.data_dir("original"))).transpose()?;
+            let original_server =
+                original.map(|program| OriginalServer::start(program, self.data_dir("original"))).transpose()?;
             let ours = ("opening", node.address("api")?, node.address("tcp")?, node.pids());
             let theirs = original_server.as_ref().map(|original_server| {
                 ("opening-original", original_server.api.clone(), original_server.tcp.clone(), original_server.pids())
@@ -70,7 +72,8 @@ impl Bench {
             for round in 0..self.runs {
                 self.run_round(round, &mut servers)?;
             }
-            let medians = servers.into_iter().map(|(.., series)| series.finish()).collect::<anyhow::Result<Vec<_>>>()?;
+            let medians =
+                servers.into_iter().map(|(.., series)| series.finish()).collect::<anyhow::Result<Vec<_>>>()?;
             if let [ours, theirs] = &medians[..] {
                 Series::new("opening-ratio").add(ratios(ours, theirs))?;
             }
@@ -81,12 +84,14 @@ impl Bench {
     /// Measures each kind of request on all servers, one after the other.
     fn run_round(&self, round_index: u32, servers: &mut [(Server, Requests, Series)]) -> anyhow::Result<()> {
         let mut lines = vec![Map::new(); servers.len()];
-        let kinds: Vec<String> = servers.first().map(|(_, requests, _)| requests.keys().cloned().collect()).unwrap_or_default();
+        let kinds: Vec<String> =
+            servers.first().map(|(_, requests, _)| requests.keys().cloned().collect()).unwrap_or_default();
         for kind in &kinds {
             for ((server, requests, _), line) in servers.iter_mut().zip(&mut lines) {
                 let (path, body) = requests.get(kind).context("all servers get the same requests")?;
                 let progress = spinner(&format!("{}: {kind}", server.name));
-                // Servers close connections that are idle for long. The first request on a new one costs more, so it is not measured.
+                // Servers close connections that are idle for long. The first request on a new one costs more, so it is
+                // not measured.
                 server.http = HttpClient::connect(&server.api)?;
                 server.http.post(path, body)?;
                 let cpu_ns = server.cpu_ns(|http| (0..REQUESTS).try_for_each(|_| http.post(path, body).map(drop)))?;
@@ -100,12 +105,19 @@ impl Bench {
             let mut opened = 0;
             let logins = usize::try_from(REQUESTS)?;
             let cpu_ns = server.cpu_ns(|_| {
-                opened = self.open_idle_conns(&address, "tcp", usize::try_from(round_index)? * logins, logins, &mut clients)?;
+                opened = self.open_idle_conns(
+                    &address,
+                    "tcp",
+                    usize::try_from(round_index)? * logins,
+                    logins,
+                    &mut clients,
+                )?;
                 Ok(())
             })?;
             line.insert("login_us".into(), json!(round(cpu_ns / as_f64(opened.max(1) as u64) / 1e3)));
             let us = |kind: &str| line.get(&format!("{kind}_us")).and_then(Value::as_f64).unwrap_or(0.0);
-            let total_us = us("login") + us("conversations_200") + us("commands_200") + HISTORY_REQUESTS * us("history");
+            let total_us =
+                us("login") + us("conversations_200") + us("commands_200") + HISTORY_REQUESTS * us("history");
             line.insert("opening_200_us".into(), json!(round(total_us)));
             series.add(Value::Object(line))?;
         }
@@ -132,14 +144,19 @@ impl Server {
         Ok(())
     }
 
-    /// Creates the groups and their messages. Returns the requests to measure, which are those of apps that are already up to date.
+    /// Creates the groups and their messages. Returns the requests to measure, which are those of apps that are already
+    /// up to date.
     fn populate(&mut self) -> anyhow::Result<Requests> {
         for group in 0..GROUP_COUNTS[2] {
             let readers = GROUP_COUNTS.iter().filter(|size| group < **size).map(|size| format!("reader{size}"));
             let members: Vec<String> = readers.chain(["speaker".to_owned()]).collect();
-            self.post_with_retry("/channel", &json!({"channel_id": format!("g{group}"), "channel_type": 2, "subscribers": members}))?;
+            self.post_with_retry(
+                "/channel",
+                &json!({"channel_id": format!("g{group}"), "channel_type": 2, "subscribers": members}),
+            )?;
             let message = json!({
-                "header": {"red_dot": 1}, "from_uid": "speaker", "channel_id": format!("g{group}"), "channel_type": 2, "payload": "eHh4".repeat(36),
+                "header": {"red_dot": 1}, "from_uid": "speaker", "channel_id": format!("g{group}"), "channel_type": 2,
+                    "payload": "eHh4".repeat(36),
             });
             let messages = if group == 0 { HISTORY_MESSAGES } else { 1 };
             (0..messages).try_for_each(|_| self.post_with_retry("/message/send", &message))?;
@@ -153,9 +170,11 @@ impl Server {
             requests.insert(format!("conversations_{size}"), ("/conversation/sync", conversations));
             requests.insert(format!("commands_{size}"), ("/message/sync", json!({"uid": uid, "limit": 100})));
         }
-        let history = json!({"login_uid": "reader20", "channel_id": "g0", "channel_type": 2, "limit": 15, "pull_mode": 1});
+        let history =
+            json!({"login_uid": "reader20", "channel_id": "g0", "channel_type": 2, "limit": 15, "pull_mode": 1});
         requests.insert("history".into(), ("/channel/messagesync", history));
-        requests.insert("acknowledgement".into(), ("/message/syncack", json!({"uid": "reader20", "last_message_seq": 1})));
+        requests
+            .insert("acknowledgement".into(), ("/message/syncack", json!({"uid": "reader20", "last_message_seq": 1})));
         Ok(requests)
     }
 
@@ -163,10 +182,12 @@ impl Server {
     fn last_msg_seqs(&mut self, uid: &str, size: usize) -> anyhow::Result<String> {
         let start = Instant::now();
         loop {
-            let response: Value = serde_json::from_str(&self.http.post("/conversation/sync", &json!({"uid": uid, "msg_count": 1}))?)?;
+            let response: Value =
+                serde_json::from_str(&self.http.post("/conversation/sync", &json!({"uid": uid, "msg_count": 1}))?)?;
             let conversations = response.as_array().context("conversations are a list")?;
-            let format_entry =
-                |conversation: &Value| Some(format!("{}:2:{}", conversation["channel_id"].as_str()?, conversation["last_msg_seq"]));
+            let format_entry = |conversation: &Value| {
+                Some(format!("{}:2:{}", conversation["channel_id"].as_str()?, conversation["last_msg_seq"]))
+            };
             if conversations.len() == size {
                 return Ok(conversations.iter().filter_map(format_entry).collect::<Vec<_>>().join("|"));
             }
@@ -178,8 +199,9 @@ impl Server {
 /// Ratio of our CPU time to that of the original, for each kind of request.
 fn ratios(ours: &Value, theirs: &Value) -> Value {
     let kinds = ours.as_object().into_iter().flatten().filter(|(kind, _)| kind.ends_with("_us"));
-    let ratio =
-        |(kind, us): (&String, &Value)| Some((kind.trim_end_matches("_us").to_owned(), round(us.as_f64()? / theirs.get(kind)?.as_f64()?)));
+    let ratio = |(kind, us): (&String, &Value)| {
+        Some((kind.trim_end_matches("_us").to_owned(), round(us.as_f64()? / theirs.get(kind)?.as_f64()?)))
+    };
     json!(kinds.filter_map(ratio).collect::<BTreeMap<_, _>>())
 }
 
@@ -195,12 +217,16 @@ impl OriginalServer {
     fn start(program: &Path, dir: PathBuf) -> anyhow::Result<Self> {
         fs::create_dir_all(&dir)?;
         // The listeners are closed at the end of this line, so the ports are free again.
-        let ports = [(); 5].map(|()| TcpListener::bind("127.0.0.1:0")).into_iter().map(|port| anyhow::Ok(port?.local_addr()?.to_string()));
+        let ports = [(); 5]
+            .map(|()| TcpListener::bind("127.0.0.1:0"))
+            .into_iter()
+            .map(|port| anyhow::Ok(port?.local_addr()?.to_string()));
         let ports: Vec<String> = ports.collect::<anyhow::Result<_>>()?;
         let [tcp, ws, api, manager, cluster] = &ports[..] else { unreachable!("five ports") };
         let (file, data) = (dir.join("wk.yaml"), dir.display());
         let config = format!(
-            "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\nhttpAddr: {api}\ntokenAuthOn: false\n\
+            "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: tcp://{tcp}\nwsAddr: ws://{ws}\n\
+             httpAddr: {api}\ntokenAuthOn: false\n\
              manager: {{on: true, addr: \"{manager}\"}}\ndemo: {{on: false}}\n\
              cluster: {{nodeId: 1, addr: \"tcp://{cluster}\", serverAddr: \"{cluster}\"}}\n"
         );
@@ -208,7 +234,8 @@ impl OriginalServer {
         let log = File::create(dir.join("output.log"))?;
         let mut command = Command::new(program);
         command.arg("--config").arg(&file).arg("--noStdout").current_dir(&dir).env("HOME", &dir);
-        let process = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("start the original")?;
+        let process =
+            command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn().context("start the original")?;
         let this = Self { process, dir, api: api.clone(), tcp: tcp.clone() };
         let start = Instant::now();
         while let Err(err) = HttpClient::connect(&this.api) {

@@ -1,4 +1,5 @@
-//! Benchmark of `/conversation/sync`: CPU time of the node for one response, depending on how many conversations the user has.
+//! Benchmark of `/conversation/sync`: CPU time of the node for one response, depending on how many conversations the
+//! user has.
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
@@ -27,7 +28,8 @@ impl Bench {
             self.with_node(&name, &self.config, |node| {
                 let progress = spinner(&format!("{name}: a message in each"));
                 for first in (0..size).step_by(BATCH_SIZE) {
-                    let users: Vec<String> = (first..size.min(first + BATCH_SIZE)).map(|n| format!("peer{n}")).collect();
+                    let users: Vec<String> =
+                        (first..size.min(first + BATCH_SIZE)).map(|n| format!("peer{n}")).collect();
                     let message = json!({"from_uid": "reader", "subscribers": users, "payload": "aGVsbG8="});
                     node.post("/message/sendbatch", &message)?;
                 }
@@ -41,7 +43,8 @@ impl Bench {
                 }
                 let cpu_us = as_f64((total_cpu_ns(&pids) - before) / REQUESTS) / 1000.0;
                 progress.finish_and_clear();
-                Ok(json!({"conversations": size, "cpu_us_per_answer": round(cpu_us), "cpu_us_per_conversation": round(cpu_us / as_f64(size as u64))}))
+                Ok(json!({"conversations": size, "cpu_us_per_answer": round(cpu_us),
+                    "cpu_us_per_conversation": round(cpu_us / as_f64(size as u64))}))
             })
         })
     }

@@ -27,7 +27,10 @@ impl HttpClient {
     /// Sends a request that must be answered with 200. Returns the response body.
     pub(super) fn post(&mut self, path: &str, body: &Value) -> anyhow::Result<String> {
         let (address, body) = (&self.address, body.to_string());
-        let head = format!("POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\nContent-Length: {}", body.len());
+        let head = format!(
+            "POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Type: application/json\r\nContent-Length: {}",
+            body.len()
+        );
         self.stream.get_mut().write_all(format!("{head}\r\n\r\n{body}").as_bytes())?;
         let status = self.read_line()?;
         let mut length = 0;

@@ -45,7 +45,8 @@ impl Bench {
                 let address = node.address(transport)?;
                 self.open_idle_conns(&address, transport, 0, WARM_UP_CONNECTIONS, &mut clients)?;
                 let before = user_memory(&node.pids());
-                let opened = self.open_idle_conns(&address, transport, WARM_UP_CONNECTIONS, IDLE_CONNECTIONS, &mut clients)?;
+                let opened =
+                    self.open_idle_conns(&address, transport, WARM_UP_CONNECTIONS, IDLE_CONNECTIONS, &mut clients)?;
                 ensure!(opened == IDLE_CONNECTIONS, "only {opened} connections");
                 let after = user_memory(&node.pids());
                 progress.finish_and_clear();
@@ -56,7 +57,8 @@ impl Bench {
                 let per_process: std::collections::BTreeMap<String, f64> =
                     after.iter().map(|(name, bytes)| bytes_per_conn(name, bytes)).collect();
                 let total = round(per_process.values().sum());
-                Ok(json!({"connections_held": IDLE_CONNECTIONS, "bytes_per_connection": total, "bytes_per_process": per_process}))
+                Ok(json!({"connections_held": IDLE_CONNECTIONS, "bytes_per_connection": total,
+                    "bytes_per_process": per_process}))
             })
         })
     }
@@ -77,7 +79,12 @@ impl Bench {
             command.arg("--web-socket");
         }
         // The client process holds its connections until its input is closed.
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::inherit()).spawn().context("run wk-load")?;
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::inherit())
+            .spawn()
+            .context("run wk-load")?;
         let out = child.stdout.take().context("wk-load has no output")?;
         clients.0.push(child);
         let mut line = String::new();

@@ -1,6 +1,8 @@
-//! Benchmark of a quiet node: cost of a single message, of one message a second, of being idle, and of a page of history.
+//! Benchmark of a quiet node: cost of a single message, of one message a second, of being idle, and of a page of
+//! history.
 //!
-//! With `--against`, two builds are measured alternately, each time on a new node. Only the ratio of their times is meaningful.
+//! With `--against`, two builds are measured alternately, each time on a new node. Only the ratio of their times is
+//! meaningful.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -34,13 +36,17 @@ const WARM_UP: Duration = Duration::from_secs(2);
 impl Bench {
     /// Measures the programs of this build, in turns with those of another build, if given.
     pub(super) fn low_load(&self, baseline: Option<&Path>) -> anyhow::Result<()> {
-        let builds: Vec<(&str, &Path)> = [("", self.bin_dir.as_path())].into_iter().chain(baseline.map(|dir| ("-against", dir))).collect();
+        let builds: Vec<(&str, &Path)> =
+            [("", self.bin_dir.as_path())].into_iter().chain(baseline.map(|dir| ("-against", dir))).collect();
         let mut series = BTreeMap::new();
         for round in 0..self.runs {
             for (build, bin_dir) in &builds {
                 let progress = spinner(&format!("lone{build}, turn {} of {}", round + 1, self.runs));
-                let lines =
-                    self.with_custom_node("lone", |node| self.measure_low_load(node), |dir| BenchNode::start(bin_dir, dir, &self.config));
+                let lines = self.with_custom_node(
+                    "lone",
+                    |node| self.measure_low_load(node),
+                    |dir| BenchNode::start(bin_dir, dir, &self.config),
+                );
                 progress.finish_and_clear();
                 for ((case, _), line) in CASES.iter().zip(lines?) {
                     let name = format!("{case}{build}");
@@ -66,7 +72,9 @@ impl Bench {
         let idle = json!({"cpu_us_per_s": round(spent.as_secs_f64() * 1e6 / start.elapsed().as_secs_f64())});
         let single = self.run_load(node, &Workload::SINGLE, "lone")?;
         let mut one_per_second = self.run_load(node, &Workload { pause_ms: 1000, ..Workload::SINGLE }, "second")?;
-        let field = |name: &str| one_per_second.get(name).and_then(Value::as_f64).with_context(|| format!("the report has no {name}"));
+        let field = |name: &str| {
+            one_per_second.get(name).and_then(Value::as_f64).with_context(|| format!("the report has no {name}"))
+        };
         let per_s = round(field("server_cpu_us")? * field("rate_per_s")?);
         if let Some(fields) = one_per_second.as_object_mut() {
             fields.insert("cpu_us_per_s".into(), json!(per_s));
@@ -83,7 +91,10 @@ fn measure_history_page(node: &BenchNode) -> anyhow::Result<Value> {
     }
     let request = json!({"login_uid": "reader", "channel_id": "page", "channel_type": 2, "limit": PAGE_MESSAGES});
     let response: Value = serde_json::from_str(&node.post("/channel/messagesync", &request)?)?;
-    ensure!(response["messages"].as_array().is_some_and(|messages| messages.len() == PAGE_MESSAGES), "a page lacks messages");
+    ensure!(
+        response["messages"].as_array().is_some_and(|messages| messages.len() == PAGE_MESSAGES),
+        "a page lacks messages"
+    );
     let (before, start) = (total_cpu_ns(&node.pids()), Instant::now());
     for _ in 0..PAGE_REQUESTS {
         node.post("/channel/messagesync", &request)?;
@@ -99,7 +110,9 @@ fn baseline_ratios(medians: &BTreeMap<String, Value>) -> Value {
     for (case, fields) in CASES {
         for field in fields {
             let median = |name: &str| medians.get(name)?.get(field)?.as_f64();
-            if let (Some(ours), Some(other)) = (median(case), median(&format!("{case}-against")).filter(|other| *other > 0.0)) {
+            if let (Some(ours), Some(other)) =
+                (median(case), median(&format!("{case}-against")).filter(|other| *other > 0.0))
+            {
                 ratios.insert(format!("{case} {field}"), json!(round(ours / other)));
             }
         }

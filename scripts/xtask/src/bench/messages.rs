@@ -16,8 +16,8 @@ pub(super) const START_CHANNELS: usize = 10_000;
 /// Total number of messages in flight in the benchmark `sizes`. It is fixed, so that all runs have the same load.
 const SIZES_IN_FLIGHT: usize = 1000;
 
-/// Minimum number of messages of a run that only creates channels. wk-load compares sent with received messages, so those in flight at the
-/// end must be a small part of all.
+/// Minimum number of messages of a run that only creates channels. wk-load compares sent with received messages, so
+/// those in flight at the end must be a small part of all.
 const SETUP_MESSAGES_MIN: u64 = 20_000;
 
 /// Arguments of one run of wk-load.
@@ -41,8 +41,16 @@ pub(super) struct Workload {
 
 impl Workload {
     /// 1,000 connections that write to each other in pairs, with one message in flight each.
-    pub(super) const SEND: Self =
-        Self { subcommand: "send", connections: 1000, senders: 0, in_flight: 1, peers: 0, payload_bytes: 128, pause_ms: 0, messages: 0 };
+    pub(super) const SEND: Self = Self {
+        subcommand: "send",
+        connections: 1000,
+        senders: 0,
+        in_flight: 1,
+        peers: 0,
+        payload_bytes: 128,
+        pause_ms: 0,
+        messages: 0,
+    };
     /// One pair of users with one message in flight.
     pub(super) const SINGLE: Self = Self { connections: 2, senders: 1, ..Self::SEND };
     /// One sender in a group of 1,000 members.
@@ -107,7 +115,11 @@ impl Bench {
         let workload = Workload::for_channels(channels);
         self.with_node(&name, &self.config, |node| {
             let progress = spinner(&format!("make {channels} channels"));
-            let setup = self.run_load(node, &Workload { messages: (2 * channels as u64).max(SETUP_MESSAGES_MIN), ..workload }, "made");
+            let setup = self.run_load(
+                node,
+                &Workload { messages: (2 * channels as u64).max(SETUP_MESSAGES_MIN), ..workload },
+                "made",
+            );
             progress.finish_and_clear();
             setup?;
             self.run_series(&name, |n| {

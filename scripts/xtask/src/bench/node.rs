@@ -56,7 +56,8 @@ impl BenchNode {
         let start = Instant::now();
         let supervisor = command.spawn().context("start wksupervisor")?;
         let runtime_dir = base.join("1001");
-        let mut node = Self { bin_dir: bin_dir.to_owned(), runtime_dir, supervisor, start: Duration::ZERO, status: Value::Null };
+        let mut node =
+            Self { bin_dir: bin_dir.to_owned(), runtime_dir, supervisor, start: Duration::ZERO, status: Value::Null };
         let progress = spinner("start a node");
         let outcome = node.wait_ready(&notify_socket, start).and_then(|()| node.fetch_status());
         progress.finish_and_clear();
@@ -75,7 +76,10 @@ impl BenchNode {
         while start.elapsed() < READY_TIMEOUT {
             // An error is a timeout. Then check whether the supervisor is still running.
             let len = notify_socket.recv(&mut text).unwrap_or(0);
-            if text.get(..len).is_some_and(|message| message.split(|byte| *byte == b'\n').any(|line| line == b"READY=1")) {
+            if text
+                .get(..len)
+                .is_some_and(|message| message.split(|byte| *byte == b'\n').any(|line| line == b"READY=1"))
+            {
                 self.start = start.elapsed();
                 return Ok(());
             }
@@ -156,7 +160,8 @@ fn render_config(dir: &Path, extra_config: &str) -> String {
     // A YAML key can occur only once, so an extra `cluster:` replaces the default one.
     let cluster = if extra_config.contains("cluster:") { "" } else { "cluster: {addr: \"127.0.0.1:0\"}\n" };
     format!(
-        "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: 127.0.0.1:0\nwsAddr: 127.0.0.1:0\nhttpAddr: 127.0.0.1:0\n\
+        "mode: release\nrootDir: {data}\ndataDir: {data}/data\naddr: 127.0.0.1:0\nwsAddr: 127.0.0.1:0\n\
+         httpAddr: 127.0.0.1:0\n\
          manager: {{addr: \"127.0.0.1:0\"}}\n{cluster}{extra_config}\n"
     )
 }
@@ -164,13 +169,17 @@ fn render_config(dir: &Path, extra_config: &str) -> String {
 /// Address of one kind in the status, such as "tcp 127.0.0.1:5100".
 fn address(status: &Value, kind: &str) -> Option<String> {
     let all = status.get("addresses")?.as_array()?.iter().filter_map(Value::as_str);
-    all.filter_map(|entry| entry.split_once(' ')).find(|(entry_kind, _)| *entry_kind == kind).map(|(_, entry)| entry.trim().to_owned())
+    all.filter_map(|entry| entry.split_once(' '))
+        .find(|(entry_kind, _)| *entry_kind == kind)
+        .map(|(_, entry)| entry.trim().to_owned())
 }
 
 /// Processes whose CPU time is measured, by instance.
 fn pids(status: &Value) -> Pids {
     let instances = status.get("instances").and_then(Value::as_array).cloned().unwrap_or_default();
-    let pid = |instance: &Value| Some((instance.get("name")?.as_str()?.to_owned(), instance.get("pid")?.as_u64().filter(|id| *id != 0)?));
+    let pid = |instance: &Value| {
+        Some((instance.get("name")?.as_str()?.to_owned(), instance.get("pid")?.as_u64().filter(|id| *id != 0)?))
+    };
     let mut pids: Pids = instances.iter().filter_map(pid).collect();
     pids.extend(status.get("supervisor_pid").and_then(Value::as_u64).map(|id| ("supervisor".to_owned(), id)));
     pids
@@ -185,7 +194,10 @@ mod tests {
         let status = json!({"addresses": ["tcp 127.0.0.1:1", "api 127.0.0.1:2"], "supervisor_pid": 5,
             "instances": [{"name": "cluster@0", "pid": 7}, {"name": "api@0", "pid": 0}]});
         assert_eq!(address(&status, "api").as_deref(), Some("127.0.0.1:2"));
-        assert_eq!(pids(&status).into_iter().collect::<Vec<_>>(), [("cluster@0".to_owned(), 7), ("supervisor".to_owned(), 5)]);
+        assert_eq!(
+            pids(&status).into_iter().collect::<Vec<_>>(),
+            [("cluster@0".to_owned(), 7), ("supervisor".to_owned(), 5)]
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Benchmark of the manager's pages, with few and with many users and channels. `daemons/api/tests/pages/large.mjs` does the measurement.
+//! Benchmark of the manager's pages, with few and with many users and channels. `daemons/api/tests/pages/large.mjs`
+//! does the measurement.
 
 use std::path::Path;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! Benchmark of the cost of plugins per message, with 0, 1 and 3 plugins in alternating runs. The first plugin sees each message before it
-//! is stored. The second is notified of stored messages.
+//! Benchmark of the cost of plugins per message, with 0, 1 and 3 plugins in alternating runs. The first plugin sees
+//! each message before it is stored. The second is notified of stored messages.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,7 +54,8 @@ fn install(programs: &Path, dir: &Path, names: &[&str]) -> anyhow::Result<()> {
     let folder = dir.join("plugins");
     fs::create_dir_all(&folder)?;
     for name in names {
-        fs::copy(programs.join(name), folder.join(format!("{name}.wkp"))).with_context(|| format!("copy the plugin {name}"))?;
+        fs::copy(programs.join(name), folder.join(format!("{name}.wkp")))
+            .with_context(|| format!("copy the plugin {name}"))?;
     }
     Ok(())
 }

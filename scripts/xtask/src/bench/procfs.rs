@@ -18,8 +18,8 @@ pub(super) fn total_cpu_ns(pids: &Pids) -> u64 {
     pids.values().map(|pid| cpu_ns(*pid)).sum()
 }
 
-/// A field of `/proc/<pid>/status` in bytes. `RssAnon` is the memory of a process that is not backed by a file, and `VmRSS` all its memory
-/// in RAM.
+/// A field of `/proc/<pid>/status` in bytes. `RssAnon` is the memory of a process that is not backed by a file, and
+/// `VmRSS` all its memory in RAM.
 pub(super) fn memory_bytes(pid: u64, field: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
@@ -28,7 +28,9 @@ pub(super) fn memory_bytes(pid: u64, field: &str) -> u64 {
 
 /// User memory of each process. Unit: bytes.
 pub(super) fn user_memory(pids: &Pids) -> BTreeMap<String, u64> {
-    pids.iter().map(|(name, pid)| (name.clone(), memory_bytes(*pid, "RssAnon") + memory_bytes(*pid, "RssShmem"))).collect()
+    pids.iter()
+        .map(|(name, pid)| (name.clone(), memory_bytes(*pid, "RssAnon") + memory_bytes(*pid, "RssShmem")))
+        .collect()
 }
 
 #[cfg(test)]

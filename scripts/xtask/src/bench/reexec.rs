@@ -41,7 +41,8 @@ impl Bench {
         let mut next_line = || stdout.next().context("wk-load has ended")?.context("read from wk-load");
         next_line()?;
         for _ in 0..REEXECS {
-            let status = node.wkctl().args(["restart", "gateway"]).stdout(Stdio::null()).status().context("run wkctl")?;
+            let status =
+                node.wkctl().args(["restart", "gateway"]).stdout(Stdio::null()).status().context("run wkctl")?;
             ensure!(status.success(), "the gateway's program was not replaced");
             writeln!(stdin)?;
             next_line()?;

@@ -32,8 +32,10 @@ impl Series {
     /// Prints and returns the medians.
     pub(super) fn finish(self) -> anyhow::Result<Value> {
         let first = self.runs.first().and_then(Value::as_object).context("no run")?;
-        let mut medians: Map<String, Value> = first.iter().map(|(key, value)| (key.clone(), median_of(&self.runs, key, value))).collect();
-        let primary_key = ["rate_per_s", "bytes_per_connection", "start_ms"].into_iter().find(|key| first.contains_key(*key));
+        let mut medians: Map<String, Value> =
+            first.iter().map(|(key, value)| (key.clone(), median_of(&self.runs, key, value))).collect();
+        let primary_key =
+            ["rate_per_s", "bytes_per_connection", "start_ms"].into_iter().find(|key| first.contains_key(*key));
         if let Some(key) = primary_key {
             let values = self.runs.iter().filter_map(|run| run.get(key)?.as_f64());
             let (low, high) = values.fold((f64::MAX, 0.0_f64), |(low, high), value| (low.min(value), high.max(value)));
@@ -53,8 +55,8 @@ impl Series {
     }
 }
 
-/// Median of a field over all runs. If the field is an object, the median of each of its numbers. Other values are taken from the first
-/// run.
+/// Median of a field over all runs. If the field is an object, the median of each of its numbers. Other values are
+/// taken from the first run.
 fn median_of(runs: &[Value], key: &str, first: &Value) -> Value {
     match first {
         Value::Number(_) => json!(median(runs.iter().filter_map(|run| run.get(key)?.as_f64()).collect())),
@@ -88,7 +90,9 @@ pub(super) fn as_f64(n: u64) -> f64 {
 pub(super) fn machine() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, name)| name.to_owned()));
+    let model = info
+        .lines()
+        .find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, name)| name.to_owned()));
     let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     format!("{cores} x {}, Linux {}", model.unwrap_or_default(), kernel.trim())
 }

@@ -28,7 +28,12 @@ impl Bench {
     }
 
     /// Runs `work` on a new node, which is stopped and deleted afterwards.
-    pub(super) fn with_node<T>(&self, name: &str, config: &str, work: impl FnOnce(&BenchNode) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) fn with_node<T>(
+        &self,
+        name: &str,
+        config: &str,
+        work: impl FnOnce(&BenchNode) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
         self.with_custom_node(name, work, |dir| BenchNode::start(&self.bin_dir, dir, config))
     }
 
@@ -73,10 +78,14 @@ impl Bench {
         })
     }
 
-    /// Measures starts with 1,024 slot groups. The first start creates the groups, and is marked as `fresh` in the results.
+    /// Measures starts with 1,024 slot groups. The first start creates the groups, and is marked as `fresh` in the
+    /// results.
     pub(super) fn groups(&self) -> anyhow::Result<()> {
         let dir = self.data_dir("groups");
-        let config = format!("cluster: {{addr: \"127.0.0.1:0\", slotGroupCount: {GROUPS}, slotCount: {GROUPS}}}\n{}", self.config);
+        let config = format!(
+            "cluster: {{addr: \"127.0.0.1:0\", slotGroupCount: {GROUPS}, slotCount: {GROUPS}}}\n{}",
+            self.config
+        );
         let outcome = self.run_series("groups", |n| {
             let node = BenchNode::start(&self.bin_dir, &dir, &config)?;
             let line = measure_idle(&node, n == 0)?;
@@ -104,7 +113,8 @@ fn measure_idle(node: &BenchNode, fresh: bool) -> anyhow::Result<Value> {
     let percent = round(spent.as_secs_f64() / start.elapsed().as_secs_f64() * 100.0);
     progress.finish_and_clear();
     let memory_mb = round(as_f64(memory_bytes(cluster, "VmRSS")) / 1e6);
-    Ok(json!({"start_ms": round(node.start.as_secs_f64() * 1e3), "idle_cpu_percent": percent, "cluster_mb": memory_mb, "fresh": fresh}))
+    Ok(json!({"start_ms": round(node.start.as_secs_f64() * 1e3), "idle_cpu_percent": percent, "cluster_mb": memory_mb,
+            "fresh": fresh}))
 }
 
 #[expect(clippy::disallowed_methods, reason = "a tool without a runtime that watches a program for a stated time")]

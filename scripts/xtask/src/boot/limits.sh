@@ -1,4 +1,5 @@
-# Part of boot.sh: tests limits of control groups. They need the controllers of version 2, which virtual machines have and most containers lack.
+# Part of boot.sh: tests limits of control groups. They need the controllers of version 2, which virtual machines have
+# and most containers lack.
 grep -qw memory /sys/fs/cgroup/cgroup.controllers && limits=yes || limits=no
 LEAVES='cluster@0 gateway@0 api@0 worker.user@0 worker.channel@0 worker.push@0 plugin-host@0'
 
@@ -10,7 +11,8 @@ limits_configure() {
 }
 # is NAME FILE VALUE: checks the value in a file of a daemon's control group.
 is() { [ "$(cat "$group/$1/$2")" = "$3" ] || fail "$2 of $1 is $(cat "$group/$1/$2"), not $3"; }
-# Checks the limits of every daemon. A limit has no effect if the parent group does not enable the controller for its children.
+# Checks the limits of every daemon. A limit has no effect if the parent group does not enable the controller for its
+# children.
 limits_stand() {
   [ $limits = yes ] || return 0
   local name
@@ -22,7 +24,8 @@ limits_stand() {
   # systemd reports 219/CGROUP if it could not put the supervisor into its group.
   ! journalctl --no-pager -u wukongim | grep 219/CGROUP || fail "a supervisor was not attached to its group"
 }
-# eat DIR: uses more memory than the group may have. The kernel kills this process last, so it first kills the daemon in the group.
+# eat DIR: uses more memory than the group may have. The kernel kills this process last, so it first kills the daemon in
+# the group.
 eat() { (echo -900 >/proc/self/oom_score_adj; echo 0 >"$1/cgroup.procs"; head -c 300M /dev/zero | tail >/dev/null) 2>/dev/null; }
 # A daemon that the kernel kills for lack of memory is restarted, and no other daemon is affected.
 limits_kill_for_memory() {

@@ -1,4 +1,5 @@
-# Part of boot.sh: enables each set of units as docs/install.md says, and checks what runs after a reboot. One function for each boot.
+# Part of boot.sh: enables each set of units as docs/install.md says, and checks what runs after a reboot. One function
+# for each boot.
 
 # reboot_into FUNCTION: ends this boot. The next one runs the function.
 reboot_into() { echo "$1" >$NEXT_BOOT; echo "boot again"; exit 0; }

@@ -1,5 +1,6 @@
-//! Boots a virtual machine with Debian's own kernel, which has all controllers of control groups version 2. The CPU is emulated, although
-//! that is slow. KVM is not used, because inside another virtual machine `/dev/kvm` may exist but fail to boot this kernel.
+//! Boots a virtual machine with Debian's own kernel, which has all controllers of control groups version 2. The CPU is
+//! emulated, although that is slow. KVM is not used, because inside another virtual machine `/dev/kvm` may exist but
+//! fail to boot this kernel.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,8 @@ use super::{BOOT_TIMEOUT_S, PACKAGE_FILE, SCRIPTS, SYSTEMD_ARGUMENTS};
 use crate::deb;
 use crate::steps::{run_quiet, spinner};
 
-/// Package that depends on the newest kernel for virtual machines. NVMe and ext4 are built into it, so no initramfs is needed.
+/// Package that depends on the newest kernel for virtual machines. NVMe and ext4 are built into it, so no initramfs is
+/// needed.
 const KERNEL_PACKAGE: &str = "linux-image-cloud-amd64";
 /// Size of the disk, which is a sparse file. The package, its data and the journal are small.
 const DISK_SIZE: &str = "2G";
@@ -23,8 +25,14 @@ pub(super) fn unsupported_reason() -> Option<String> {
     if !cfg!(target_arch = "x86_64") {
         return Some("the machine is of another architecture".into());
     }
-    let is_installed = |name: &str| Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
-    let tools = [("qemu-system-x86_64", "qemu-system-x86"), ("mke2fs", "e2fsprogs"), ("debugfs", "e2fsprogs"), ("apt-get", "apt")];
+    let is_installed =
+        |name: &str| Command::new(name).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
+    let tools = [
+        ("qemu-system-x86_64", "qemu-system-x86"),
+        ("mke2fs", "e2fsprogs"),
+        ("debugfs", "e2fsprogs"),
+        ("apt-get", "apt"),
+    ];
     let (_, package) = tools.into_iter().find(|(name, _)| !is_installed(name))?;
     Some(format!("the Debian package {package} is not installed"))
 }
@@ -36,7 +44,21 @@ pub(super) fn boot(disk: &Path, work_dir: &Path) -> anyhow::Result<()> {
     let mut command = Command::new("timeout");
     command.args(["--kill-after=10", BOOT_TIMEOUT_S, "qemu-system-x86_64", "-machine", "q35"]);
     command.args(["-accel", "tcg,thread=multi"]);
-    command.args(["-cpu", "max", "-smp", "2", "-m", "2048", "-nodefaults", "-nic", "none", "-display", "none", "-no-reboot", "-kernel"]);
+    command.args([
+        "-cpu",
+        "max",
+        "-smp",
+        "2",
+        "-m",
+        "2048",
+        "-nodefaults",
+        "-nic",
+        "none",
+        "-display",
+        "none",
+        "-no-reboot",
+        "-kernel",
+    ]);
     command.arg(kernel).args(["-append", &kernel_cmdline()]);
     command.args(["-device", "nvme,drive=root,serial=root", "-drive"]);
     command.arg(format!("file={},if=none,id=root,format=raw,cache=unsafe", disk.display()));
@@ -53,9 +75,13 @@ pub(super) fn boot(disk: &Path, work_dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Arguments for the kernel and systemd. The login on the console is disabled, because it would wait for udev, which is not installed.
+/// Arguments for the kernel and systemd. The login on the console is disabled, because it would wait for udev, which is
+/// not installed.
 fn kernel_cmdline() -> String {
-    format!("root=/dev/nvme0n1 rw console=ttyS0 panic=-1 quiet systemd.mask=serial-getty@ttyS0.service {}", SYSTEMD_ARGUMENTS.join(" "))
+    format!(
+        "root=/dev/nvme0n1 rw console=ttyS0 panic=-1 quiet systemd.mask=serial-getty@ttyS0.service {}",
+        SYSTEMD_ARGUMENTS.join(" ")
+    )
 }
 
 /// Creates a disk image with the file tree and the input of the script.
@@ -100,6 +126,7 @@ fn kernel() -> anyhow::Result<PathBuf> {
 
 /// File in a folder whose name begins with `prefix`.
 fn find_by_prefix(dir: &Path, prefix: &str) -> anyhow::Result<PathBuf> {
-    let mut files = fs::read_dir(dir)?.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
+    let mut files =
+        fs::read_dir(dir)?.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
     files.next().map(|entry| entry.path()).with_context(|| format!("no {prefix} in {}", dir.display()))
 }

@@ -1,7 +1,8 @@
 //! Writes the image to a file that every tool can load: an OCI layout with an additional index for `docker load`.
 //!
-//! buildah writes the image in Docker's format, and this module then replaces the media types by those of OCI. If buildah wrote the OCI
-//! format itself, it would drop the health check, although Docker also reads health checks from OCI images.
+//! buildah writes the image in Docker's format, and this module then replaces the media types by those of OCI. If
+//! buildah wrote the OCI format itself, it would drop the health check, although Docker also reads health checks from
+//! OCI images.
 
 use std::fs;
 use std::path::Path;
@@ -24,11 +25,13 @@ const MEDIA_TYPES: [(&str, &str); 3] = [
 pub(super) fn write_oci_layout(from: &Path, to: &Path, name: &str) -> anyhow::Result<()> {
     let blobs = to.join("blobs/sha256");
     fs::create_dir_all(&blobs)?;
-    let manifest =
-        MEDIA_TYPES.iter().fold(fs::read_to_string(from.join("manifest.json"))?, |text, (docker, oci)| text.replace(docker, oci));
+    let manifest = MEDIA_TYPES
+        .iter()
+        .fold(fs::read_to_string(from.join("manifest.json"))?, |text, (docker, oci)| text.replace(docker, oci));
     let parsed: Value = serde_json::from_str(&manifest).context("the manifest of the image")?;
     let move_blob = |descriptor: &Value| {
-        let digest = descriptor.pointer("/digest").and_then(Value::as_str).and_then(|digest| digest.strip_prefix("sha256:"));
+        let digest =
+            descriptor.pointer("/digest").and_then(Value::as_str).and_then(|digest| digest.strip_prefix("sha256:"));
         let digest = digest.context("a part of the image has no digest")?;
         fs::rename(from.join(digest), blobs.join(digest))?;
         anyhow::Ok(format!("blobs/sha256/{digest}"))
@@ -51,7 +54,10 @@ pub(super) fn write_oci_layout(from: &Path, to: &Path, name: &str) -> anyhow::Re
     }] });
     fs::write(to.join("index.json"), index.to_string())?;
     fs::write(to.join("oci-layout"), json!({ "imageLayoutVersion": "1.0.0" }).to_string())?;
-    fs::write(to.join("manifest.json"), json!([{ "Config": config, "RepoTags": [name], "Layers": layers }]).to_string())?;
+    fs::write(
+        to.join("manifest.json"),
+        json!([{ "Config": config, "RepoTags": [name], "Layers": layers }]).to_string(),
+    )?;
     Ok(())
 }
 
@@ -64,20 +70,34 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         fs::create_dir(&from).unwrap();
-        let descriptor = |digest: &str| json!({ "mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip", "size": 1, "digest": format!("sha256:{digest}") });
+        let descriptor = |digest: &str| {
+            json!({ "mediaType": "application/vnd.docker.image.rootfs.diff.tar.gzip",
+            "size": 1, "digest": format!("sha256:{digest}") })
+        };
         for digest in ["c", "l"] {
             fs::write(from.join(digest), digest).unwrap();
         }
-        fs::write(from.join("manifest.json"), json!({ "config": descriptor("c"), "layers": [descriptor("l")] }).to_string()).unwrap();
+        fs::write(
+            from.join("manifest.json"),
+            json!({ "config": descriptor("c"), "layers": [descriptor("l")] }).to_string(),
+        )
+        .unwrap();
         write_oci_layout(&from, &to, "wukongim:1.2.3").unwrap();
         let read = |path: &str| serde_json::from_str::<Value>(&fs::read_to_string(to.join(path)).unwrap()).unwrap();
         let docker = read("manifest.json");
-        assert_eq!(docker, json!([{ "Config": "blobs/sha256/c", "RepoTags": ["wukongim:1.2.3"], "Layers": ["blobs/sha256/l"] }]));
+        assert_eq!(
+            docker,
+            json!([{ "Config": "blobs/sha256/c", "RepoTags": ["wukongim:1.2.3"], "Layers": ["blobs/sha256/l"] }])
+        );
         let index = read("index.json");
-        let digest = index.pointer("/manifests/0/digest").and_then(Value::as_str).unwrap().replace("sha256:", "blobs/sha256/");
+        let digest =
+            index.pointer("/manifests/0/digest").and_then(Value::as_str).unwrap().replace("sha256:", "blobs/sha256/");
         assert_eq!(sha256(&to.join(&digest)).unwrap(), digest.replace("blobs/sha256/", ""));
         let layer = read(&digest).pointer("/layers/0").cloned().unwrap();
-        assert_eq!(layer, json!({ "mediaType": "application/vnd.oci.image.layer.v1.tar+gzip", "size": 1, "digest": "sha256:l" }));
+        assert_eq!(
+            layer,
+            json!({ "mediaType": "application/vnd.oci.image.layer.v1.tar+gzip", "size": 1, "digest": "sha256:l" })
+        );
         assert_eq!(fs::read(to.join("blobs/sha256/l")).unwrap(), b"l");
     }
 }

@@ -1,4 +1,5 @@
-//! Tests `compose.cluster.yaml` without Docker: starts its services as containers with their settings, then kills the node that serves.
+//! Tests `compose.cluster.yaml` without Docker: starts its services as containers with their settings, then kills the
+//! node that serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -47,14 +48,16 @@ fn expand_defaults(text: &str) -> String {
     expanded
 }
 
-/// Reads the compose file. Fails if two services publish the same port, or build the same image. Compose builds images in parallel, so two
-/// builds with the same name can conflict.
+/// Reads the compose file. Fails if two services publish the same port, or build the same image. Compose builds images
+/// in parallel, so two builds with the same name can conflict.
 fn read_compose() -> anyhow::Result<Compose> {
-    let compose: Compose =
-        serde_saphyr::from_str(&fs::read_to_string(root().join(COMPOSE_FILE))?).with_context(|| format!("read {COMPOSE_FILE}"))?;
+    let compose: Compose = serde_saphyr::from_str(&fs::read_to_string(root().join(COMPOSE_FILE))?)
+        .with_context(|| format!("read {COMPOSE_FILE}"))?;
     let services = || compose.services.values();
-    let ports: Vec<&str> = services().flat_map(|service| &service.ports).filter_map(|port| Some(port.rsplit_once(':')?.0)).collect();
-    let built: Vec<&str> = services().filter(|service| service.build.is_some()).map(|service| service.image.as_str()).collect();
+    let ports: Vec<&str> =
+        services().flat_map(|service| &service.ports).filter_map(|port| Some(port.rsplit_once(':')?.0)).collect();
+    let built: Vec<&str> =
+        services().filter(|service| service.build.is_some()).map(|service| service.image.as_str()).collect();
     for (what, names) in [("publishes a port", ports), ("builds an image", built)] {
         ensure!(names.iter().collect::<BTreeSet<_>>().len() == names.len(), "{COMPOSE_FILE} {what} twice: {names:?}");
     }
@@ -69,14 +72,27 @@ pub(super) fn test_failover(image: &Image, work_dir: &Path) -> anyhow::Result<()
     let hosts: String = numbered().map(|(number, (name, _))| format!("{}\t{name}\n", bridge.address(number))).collect();
     let mut nodes = Vec::new();
     for (number, (name, service)) in numbered() {
-        let volume =
-            service.volumes.iter().filter_map(|volume| volume.split_once(':')).find(|(_, mount_point)| *mount_point == "/root/wukongim");
-        ensure!(volume.is_some_and(|(volume, _)| compose.volumes.contains_key(volume)), "{name} has no volume of its own");
-        let env = service.environment.iter().map(|(name, value)| format!("{name}={}", expand_defaults(value))).collect();
+        let volume = service
+            .volumes
+            .iter()
+            .filter_map(|volume| volume.split_once(':'))
+            .find(|(_, mount_point)| *mount_point == "/root/wukongim");
+        ensure!(
+            volume.is_some_and(|(volume, _)| compose.volumes.contains_key(volume)),
+            "{name} has no volume of its own"
+        );
+        let env =
+            service.environment.iter().map(|(name, value)| format!("{name}={}", expand_defaults(value))).collect();
         let network = Some((bridge.clone(), number));
         // With Docker, each container has its own root file system. Here they share one.
-        let run_options =
-            RunOptions { volume: work_dir.join(name), env, read_only: true, network, extra_hosts: hosts.clone(), ..RunOptions::default() };
+        let run_options = RunOptions {
+            volume: work_dir.join(name),
+            env,
+            read_only: true,
+            network,
+            extra_hosts: hosts.clone(),
+            ..RunOptions::default()
+        };
         nodes.push(ContainerNode::spawn(image, &run_options).with_context(|| format!("start {name}"))?);
     }
     nodes.iter_mut().try_for_each(ContainerNode::health_check)?;
@@ -123,8 +139,12 @@ mod tests {
     #[test]
     fn every_service_image_is_built_once() {
         let compose = read_compose().unwrap();
-        let built: BTreeSet<&str> =
-            compose.services.values().filter(|service| service.build.is_some()).map(|service| service.image.as_str()).collect();
+        let built: BTreeSet<&str> = compose
+            .services
+            .values()
+            .filter(|service| service.build.is_some())
+            .map(|service| service.image.as_str())
+            .collect();
         assert!(compose.services.values().all(|service| built.contains(service.image.as_str())));
     }
 

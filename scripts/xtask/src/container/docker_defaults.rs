@@ -21,13 +21,13 @@ const CAPABILITIES: [&str; 14] = [
     "CAP_SYS_CHROOT",
 ];
 
-/// System calls that fail with EPERM. Some need a capability that is missing above. The others are not in the profile's list of allowed
-/// calls; only those that a program might use are named here.
-const FORBIDDEN_SYSCALLS: &str = "acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig fsmount fsopen fspick get_mempolicy \
-    init_module ioperm iopl kcmp kexec_file_load kexec_load keyctl lookup_dcookie mbind mount mount_setattr move_mount \
-    move_pages open_by_handle_at open_tree perf_event_open pidfd_getfd pivot_root process_madvise quotactl quotactl_fd \
-    reboot request_key set_mempolicy setdomainname sethostname setns settimeofday swapoff swapon syslog umount2 unshare \
-    userfaultfd vhangup";
+/// System calls that fail with EPERM. Some need a capability that is missing above. The others are not in the profile's
+/// list of allowed calls; only those that a program might use are named here.
+const FORBIDDEN_SYSCALLS: &str = "acct add_key bpf clock_settime delete_module fanotify_init finit_module fsconfig \
+    fsmount fsopen fspick get_mempolicy init_module ioperm iopl kcmp kexec_file_load kexec_load keyctl lookup_dcookie \
+    mbind mount mount_setattr move_mount move_pages open_by_handle_at open_tree perf_event_open pidfd_getfd pivot_root \
+    process_madvise quotactl quotactl_fd reboot request_key set_mempolicy setdomainname sethostname setns settimeofday \
+    swapoff swapon syslog umount2 unshare userfaultfd vhangup";
 /// System calls that Docker 25 and newer also forbid, unless a custom profile allows them.
 const IO_URING_SYSCALLS: &str = "io_uring_enter io_uring_register io_uring_setup";
 /// ENOSYS, the error for `clone3`. The C library then falls back to `clone`, whose flags a seccomp filter can inspect.
@@ -41,12 +41,16 @@ pub(super) fn capabilities(uid: u32) -> Value {
 
 /// Namespaces, hidden and read-only paths, and forbidden system calls.
 pub(super) fn linux_config(network: &str, io_uring: bool) -> Value {
-    let forbidden: Vec<&str> =
-        [FORBIDDEN_SYSCALLS, if io_uring { "" } else { IO_URING_SYSCALLS }].into_iter().flat_map(str::split_whitespace).collect();
+    let forbidden: Vec<&str> = [FORBIDDEN_SYSCALLS, if io_uring { "" } else { IO_URING_SYSCALLS }]
+        .into_iter()
+        .flat_map(str::split_whitespace)
+        .collect();
     json!({
-        "namespaces": [{ "type": "mount" }, { "type": "pid" }, { "type": "ipc" }, { "type": "uts" }, { "type": "network", "path": network }],
+        "namespaces": [{ "type": "mount" }, { "type": "pid" }, { "type": "ipc" }, { "type": "uts" },
+            { "type": "network", "path": network }],
         "maskedPaths": [
-            "/proc/acpi", "/proc/asound", "/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/sched_debug", "/proc/scsi",
+            "/proc/acpi", "/proc/asound", "/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/sched_debug",
+            "/proc/scsi",
             "/proc/timer_list", "/proc/timer_stats", "/sys/firmware",
         ],
         "readonlyPaths": ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"],
@@ -62,7 +66,10 @@ pub(super) fn linux_config(network: &str, io_uring: bool) -> Value {
 
 /// File systems that every container has.
 pub(super) fn mounts() -> Vec<Value> {
-    let mount = |destination: &str, kind: &str, options: &str| json!({ "destination": destination, "type": kind, "source": kind, "options": options.split(',').collect::<Vec<_>>() });
+    let mount = |destination: &str, kind: &str, options: &str| {
+        json!({ "destination": destination, "type": kind,
+        "source": kind, "options": options.split(',').collect::<Vec<_>>() })
+    };
     vec![
         mount("/proc", "proc", "nosuid,noexec,nodev"),
         mount("/dev", "tmpfs", "nosuid,strictatime,mode=755,size=65536k"),

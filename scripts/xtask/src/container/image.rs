@@ -1,4 +1,5 @@
-//! Builds the image: buildah runs the second stage of the Dockerfile, and the programs built here replace the first stage.
+//! Builds the image: buildah runs the second stage of the Dockerfile, and the programs built here replace the first
+//! stage.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -23,7 +24,8 @@ const IMAGE_NAME: &str = "wukongim";
 /// Label with the version, which the Dockerfile does not know.
 const VERSION_LABEL: &str = concat!("org.opencontainers.image.version=", env!("CARGO_PKG_VERSION"));
 /// Programs in the image.
-const PROGRAMS: [&str; 7] = ["wksupervisor", "wkctl", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
+const PROGRAMS: [&str; 7] =
+    ["wksupervisor", "wkctl", "wk-cluster", "wk-gateway", "wk-api", "wk-worker", "wk-plugin-host"];
 
 /// A built image and one root file system, which the containers change. Both are deleted on drop.
 #[derive(Debug)]
@@ -88,7 +90,8 @@ impl Image {
     /// Creates an empty store.
     fn empty() -> anyhow::Result<Self> {
         let lock = deb::lock_cache("image")?;
-        let image = Self { store: deb::cache_dir()?.join("image"), rootfs: PathBuf::new(), config: Value::Null, _lock: lock };
+        let image =
+            Self { store: deb::cache_dir()?.join("image"), rootfs: PathBuf::new(), config: Value::Null, _lock: lock };
         // Remove the leftovers of a killed run.
         image.remove();
         Ok(image)
@@ -98,7 +101,8 @@ impl Image {
     fn open(mut self, name: &str) -> anyhow::Result<Self> {
         let output = self.buildah(["inspect", "--type=image", name])?;
         let mut output: Value = serde_json::from_str(&output).context("what buildah says about the image")?;
-        self.config = output.pointer_mut("/Docker/config").map(Value::take).context("the image has no configuration")?;
+        self.config =
+            output.pointer_mut("/Docker/config").map(Value::take).context("the image has no configuration")?;
         let container = self.buildah(["from", "--pull-never", name])?;
         self.rootfs = self.buildah(["mount", &container])?.into();
         Ok(self)

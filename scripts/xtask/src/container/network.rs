@@ -1,5 +1,5 @@
-//! Network of the containers, as Docker creates it: a bridge on this machine, and for each container a network namespace with its own
-//! address.
+//! Network of the containers, as Docker creates it: a bridge on this machine, and for each container a network
+//! namespace with its own address.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -26,10 +26,12 @@ pub(super) struct Network {
 }
 
 impl Bridge {
-    /// Creates the bridge. Its name and addresses depend on the pid of this process, so that parallel runs do not conflict.
+    /// Creates the bridge. Its name and addresses depend on the pid of this process, so that parallel runs do not
+    /// conflict.
     pub(crate) fn new() -> anyhow::Result<Arc<Self>> {
         let pid = std::process::id();
-        // Eight addresses from the first half of the block for device tests (RFC 2544): network, containers, this machine, broadcast.
+        // Eight addresses from the first half of the block for device tests (RFC 2544): network, containers, this
+        // machine, broadcast.
         let subnet = u32::from(Ipv4Addr::new(198, 18, 0, 0)) | (pid % (1 << 13) * 8);
         let bridge = Self { name: format!("wk{pid}"), subnet };
         let (name, host_address) = (&bridge.name, bridge.address(6));

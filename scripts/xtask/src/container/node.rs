@@ -112,7 +112,11 @@ impl ContainerNode {
     }
 
     /// Waits until a condition is true.
-    pub(crate) fn wait_until(&mut self, what: &str, mut condition: impl FnMut(&mut Self) -> anyhow::Result<bool>) -> anyhow::Result<()> {
+    pub(crate) fn wait_until(
+        &mut self,
+        what: &str,
+        mut condition: impl FnMut(&mut Self) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<()> {
         let start = Instant::now();
         while !condition(self)? {
             if let Some(status) = self.process.try_wait()? {
@@ -142,7 +146,10 @@ fn runc(bundle: &Path) -> Command {
 
 /// Configuration of the container for runc.
 fn runc_config(image: &Image, options: &RunOptions, bundle: &Path, network: &Network) -> anyhow::Result<String> {
-    let bind = |from: &Path, to: &str, mode: &str| json!({ "destination": to, "type": "bind", "source": from, "options": ["rbind", "rprivate", mode] });
+    let bind = |from: &Path, to: &str, mode: &str| {
+        json!({ "destination": to, "type": "bind", "source": from,
+        "options": ["rbind", "rprivate", mode] })
+    };
     let mut mounts = docker_defaults::mounts();
     mounts.push(bind(&options.volume, VOLUME, "rw"));
     mounts.extend(options.config_file.iter().map(|file| bind(file, &format!("{VOLUME}/wk.yaml"), "ro")));

@@ -56,8 +56,9 @@ error: test run failed
 fn long_output_is_abbreviated() {
     let node_log: String = (0..500).map(|n| format!("line {n}\n")).collect();
     let passed = "  Summary [1s] 1 test run: 1 passed\n  Starting 1 test\n";
-    let summary =
-        summarize(&format!("{passed} FAIL [1s] kills\nError: repeat with: this\n{node_log}VIOLATION: not delivered\n PASS [1s] next\n"));
+    let summary = summarize(&format!(
+        "{passed} FAIL [1s] kills\nError: repeat with: this\n{node_log}VIOLATION: not delivered\n PASS [1s] next\n"
+    ));
     assert!(summary.starts_with(" FAIL [1s] kills\nError: repeat with: this\nline 0\n"), "{summary}");
     assert!(summary.ends_with("line 499\nVIOLATION: not delivered"), "{summary}");
     assert_eq!(summary.lines().count(), HEAD_LINES + 1 + TAIL_LINES, "{summary}");
@@ -65,9 +66,11 @@ fn long_output_is_abbreviated() {
 
 #[test]
 fn summarizes_check_and_page_failures() {
-    let checks = "  ...   format\n  ok    format (1.0 s)\n  ...   layers\n  FAIL  layers (0.1 s)\na uses b\n  ...   metrics\n  ok    metrics (0.1 s)\nerror: 1 of 3 checks failed: layers\n";
+    let checks = "  ...   format\n  ok    format (1.0 s)\n  ...   layers\n  FAIL  layers (0.1 s)\n\
+        a uses b\n  ...   metrics\n  ok    metrics (0.1 s)\nerror: 1 of 3 checks failed: layers\n";
     assert_eq!(summarize(checks), "  FAIL  layers (0.1 s)\na uses b");
-    let pages = "✖ a page (5 ms)\n✔ another (1 ms)\n\n✖ failing tests:\n\ntest at pages/a.test.mjs:5:1\n✖ a page (5 ms)\n  AssertionError: this\n      at TestContext (a.mjs:1:1)\n";
+    let pages = "✖ a page (5 ms)\n✔ another (1 ms)\n\n✖ failing tests:\n\ntest at pages/a.test.mjs:5:1\n\
+        ✖ a page (5 ms)\n  AssertionError: this\n      at TestContext (a.mjs:1:1)\n";
     assert_eq!(summarize(pages), "test at pages/a.test.mjs:5:1\n✖ a page (5 ms)\n  AssertionError: this");
 }
 

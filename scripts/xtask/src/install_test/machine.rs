@@ -1,4 +1,5 @@
-//! A bare Debian with a node in it. Changes go to a temporary layer. It has its own namespaces, but uses the network of this machine.
+//! A bare Debian with a node in it. Changes go to a temporary layer. It has its own namespaces, but uses the network of
+//! this machine.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -13,11 +14,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Ports for the nodes. They are below the range of ephemeral ports, so the kernel does not assign them to other programs while the node is
-/// still being built.
+/// Ports for the nodes. They are below the range of ephemeral ports, so the kernel does not assign them to other
+/// programs while the node is still being built.
 const PORTS: RangeInclusive<u16> = 20_000..=29_999;
-/// Variables with the node's addresses. Each gets a free port, because other nodes on this machine may use the default ones.
-const ADDRESS_VARS: [(&str, &str); 4] = [("WK_WSADDR", "ws://"), ("WK_ADDR", "tcp://"), ("WK_HTTPADDR", ""), ("WK_MANAGER_ADDR", "")];
+/// Variables with the node's addresses. Each gets a free port, because other nodes on this machine may use the default
+/// ones.
+const ADDRESS_VARS: [(&str, &str); 4] =
+    [("WK_WSADDR", "ws://"), ("WK_ADDR", "tcp://"), ("WK_HTTPADDR", ""), ("WK_MANAGER_ADDR", "")];
 
 /// A file or folder of this machine that is visible inside.
 #[derive(Debug)]
@@ -50,14 +53,22 @@ pub(super) struct Machine {
 }
 
 impl Machine {
-    /// Runs a shell script that starts a node, and waits up to `timeout` until the node accepts clients. The script may end earlier
-    /// (`--detach`) or run the node itself.
+    /// Runs a shell script that starts a node, and waits up to `timeout` until the node accepts clients. The script may
+    /// end earlier (`--detach`) or run the node itself.
     pub(super) fn start(rootfs: &Path, binds: &[BindMount], script: &str, timeout: Duration) -> anyhow::Result<Self> {
         let log = tempfile::NamedTempFile::new()?;
         let mut free_ports = PORTS.filter_map(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok());
         let mut command = Command::new("systemd-nspawn");
         command
-            .args(["--quiet", "--register=no", "--keep-unit", "--console=pipe", "--as-pid2", "--volatile=overlay", "--directory"])
+            .args([
+                "--quiet",
+                "--register=no",
+                "--keep-unit",
+                "--console=pipe",
+                "--as-pid2",
+                "--volatile=overlay",
+                "--directory",
+            ])
             .arg(rootfs);
         command.arg(format!("--machine=wkplace{}", std::process::id())).args(binds.iter().map(BindMount::to_arg));
         let mut ws_addr = None;
@@ -69,7 +80,12 @@ impl Machine {
         command.arg("--setenv=HOME=/root");
         // The `cat` at the end keeps a detached node alive until this process ends, which closes the input.
         command.args(["/bin/bash", "-c", &format!("(set -e\n{script}\n) </dev/null && cat")]);
-        let child = command.stdin(Stdio::piped()).stdout(log.reopen()?).stderr(log.reopen()?).spawn().context("run systemd-nspawn")?;
+        let child = command
+            .stdin(Stdio::piped())
+            .stdout(log.reopen()?)
+            .stderr(log.reopen()?)
+            .spawn()
+            .context("run systemd-nspawn")?;
         let mut machine = Self { child, ws_addr: ws_addr.context("no address")?, log };
         machine.wait_ready(timeout)?;
         Ok(machine)
@@ -84,7 +100,10 @@ impl Machine {
             if start.elapsed() > timeout {
                 bail!("no clients are accepted after {timeout:?}\n{}", self.log());
             }
-            #[expect(clippy::disallowed_methods, reason = "the other side is a port; there is nothing else to wait for")]
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the other side is a port; there is nothing else to wait for"
+            )]
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())

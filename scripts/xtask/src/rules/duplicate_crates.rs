@@ -1,4 +1,5 @@
-//! Finds crates that are in the programs in two versions. A release may only contain known duplicates that cannot be avoided.
+//! Finds crates that are in the programs in two versions. A release may only contain known duplicates that cannot be
+//! avoided.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,8 +28,9 @@ pub(crate) fn problems(metadata: &Metadata) -> Vec<String> {
     let is_known = |name: &str| KNOWN_DUPLICATES.iter().any(|(known_name, _)| *known_name == name);
     let is_duplicated = |name: &str| versions.get(name).is_some_and(|found| found.len() > 1);
     let unexpected = versions.iter().filter(|(name, found)| found.len() > 1 && !is_known(name));
-    let mut problems: Vec<String> =
-        unexpected.map(|(name, found)| format!("{name}: {}", found.iter().copied().collect::<Vec<_>>().join(", "))).collect();
+    let mut problems: Vec<String> = unexpected
+        .map(|(name, found)| format!("{name}: {}", found.iter().copied().collect::<Vec<_>>().join(", ")))
+        .collect();
     problems.extend(
         KNOWN_DUPLICATES
             .iter()

@@ -1,5 +1,5 @@
-//! Finds compatibility code that is no longer needed. Such code has a comment with `UNTIL`, a version, a colon, and a description of what
-//! to delete. The check fails as soon as the workspace reaches that version.
+//! Finds compatibility code that is no longer needed. Such code has a comment with `UNTIL`, a version, a colon, and a
+//! description of what to delete. The check fails as soon as the workspace reaches that version.
 
 use crate::rules::ensure_no_problems;
 use crate::workspace::SourceFile;
@@ -15,9 +15,10 @@ pub(crate) fn check(version: &str, files: &[SourceFile]) -> anyhow::Result<()> {
     for file in files {
         for (line_no, line) in (1..).zip(file.text.lines()) {
             let problem = markers(line).find_map(|marker| match marker.split_once(": ") {
-                Some((expiry, description)) if major_minor(expiry).is_some() && !description.trim().is_empty() => (major_minor(version)
-                    >= major_minor(expiry))
-                .then(|| format!("this is {version}, delete the code needed until {expiry}: {description}")),
+                Some((expiry, description)) if major_minor(expiry).is_some() && !description.trim().is_empty() => {
+                    (major_minor(version) >= major_minor(expiry))
+                        .then(|| format!("this is {version}, delete the code needed until {expiry}: {description}"))
+                }
                 _ => Some("expected a version such as 1.2, a colon, and what to delete".to_owned()),
             });
             problems.extend(problem.map(|text| format!("{}:{line_no}: {text}", file.path)));
@@ -44,7 +45,10 @@ mod tests {
     fn problems(version: &str, text: &str) -> Vec<String> {
         // The tests write `$` for the mark. Otherwise this rule would report the examples in this file.
         let file = SourceFile { path: "a.rs".to_owned(), text: text.replace('$', MARKER) };
-        check(version, &[file]).err().map(|err| err.to_string().lines().map(str::to_owned).collect()).unwrap_or_default()
+        check(version, &[file])
+            .err()
+            .map(|err| err.to_string().lines().map(str::to_owned).collect())
+            .unwrap_or_default()
     }
 
     #[test]
@@ -58,7 +62,11 @@ mod tests {
     #[test]
     fn marker_needs_version_and_description() {
         for text in ["// $0.9", "// $0.9:", "// $0.9: ", "// $9: all", "// $0.9 all: this"] {
-            assert_eq!(problems("0.2.0", text), ["a.rs:1: expected a version such as 1.2, a colon, and what to delete"], "{text}");
+            assert_eq!(
+                problems("0.2.0", text),
+                ["a.rs:1: expected a version such as 1.2, a colon, and what to delete"],
+                "{text}"
+            );
         }
     }
 }

@@ -88,10 +88,12 @@ fn check_dependency(dependent: &str, target: &str, dev: bool) -> Option<String> 
     let restriction = RESTRICTED_CRATES.iter().find(|(name, _)| *name == target);
     if let Some((_, allowed_crates)) = restriction.filter(|(_, allowed_crates)| !allowed_crates.contains(&dependent)) {
         let testkit = layer_of(dependent) == Some(Layer::Testkit);
-        return (!dev && !testkit).then(|| format!("{dependent} uses {target}: only {} may", allowed_crates.join(", ")));
+        return (!dev && !testkit)
+            .then(|| format!("{dependent} uses {target}: only {} may", allowed_crates.join(", ")));
     }
     let (from, to) = (layer_of(dependent)?, layer_of(target)?);
-    let allowed = may_use(dependent, from, target, to) || (dev && (to <= Layer::Framework || to == Layer::Testkit || dependent == target));
+    let allowed = may_use(dependent, from, target, to)
+        || (dev && (to <= Layer::Framework || to == Layer::Testkit || dependent == target));
     (!allowed).then(|| format!("{dependent} ({from:?}) uses {target} ({to:?})"))
 }
 
@@ -109,7 +111,8 @@ fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
             to <= Layer::Framework || (is_below && dependent != target)
         }
         Layer::Program => {
-            to <= Layer::Framework || matches!((dependent, to), ("wk-cluster", Layer::ClusterLib) | ("wk-api", Layer::ApiLib))
+            to <= Layer::Framework
+                || matches!((dependent, to), ("wk-cluster", Layer::ClusterLib) | ("wk-api", Layer::ApiLib))
         }
         Layer::Testkit | Layer::Tool => to <= Layer::Framework,
     }

@@ -24,7 +24,10 @@ pub(crate) fn check(metadata: &Metadata) -> anyhow::Result<()> {
         match &package.license {
             Some(expression) if is_allowed(expression) => {}
             Some(expression) => problems.push(format!("{name}: {expression} is not on the allow-list")),
-            None => problems.push(format!("{name}: no licence expression (file: {})", package.license_file.as_deref().unwrap_or("none"))),
+            None => problems.push(format!(
+                "{name}: no licence expression (file: {})",
+                package.license_file.as_deref().unwrap_or("none")
+            )),
         }
     }
     ensure_no_problems(problems)
@@ -99,9 +102,15 @@ mod tests {
         ] {
             assert!(is_allowed(ok), "{ok}");
         }
-        for bad in
-            ["GPL-3.0", "MIT AND GPL-3.0", "(MIT", "", "MIT MIT", "LGPL-2.1 OR (MIT AND MPL-2.0)", "GPL-2.0 WITH Classpath-exception-2.0"]
-        {
+        for bad in [
+            "GPL-3.0",
+            "MIT AND GPL-3.0",
+            "(MIT",
+            "",
+            "MIT MIT",
+            "LGPL-2.1 OR (MIT AND MPL-2.0)",
+            "GPL-2.0 WITH Classpath-exception-2.0",
+        ] {
             assert!(!is_allowed(bad), "{bad}");
         }
     }

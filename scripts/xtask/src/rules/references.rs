@@ -1,7 +1,8 @@
-//! Checks that references in texts exist: a chapter of a page (`docs/protocol/client.md §8.3`), the target of a link, a path in backticks.
+//! Checks that references in texts exist: a chapter of a page (`docs/protocol/client.md §8.3`), the target of a link, a
+//! path in backticks.
 //!
-//! A page is named by its path, or by the end of the path if it is unique. Several chapters can follow one page. Inside a page, a chapter
-//! without a page belongs to this page. Chapters of an RFC are not checked.
+//! A page is named by its path, or by the end of the path if it is unique. Several chapters can follow one page. Inside
+//! a page, a chapter without a page belongs to this page. Chapters of an RFC are not checked.
 //!
 //! A file in backticks can be named by the end of its path (`rules/references.rs`). A folder needs its whole path.
 
@@ -43,7 +44,8 @@ enum Document<'a> {
 
 /// Checks all references in the tree. `files` are those of [`EXTENSIONS`].
 pub(crate) fn check(root: &Path, files: &[SourceFile]) -> anyhow::Result<()> {
-    let pages: Pages<'_> = files.iter().filter(|f| f.path.ends_with(".md")).map(|f| (f.path.as_str(), Targets::parse(&f.text))).collect();
+    let pages: Pages<'_> =
+        files.iter().filter(|f| f.path.ends_with(".md")).map(|f| (f.path.as_str(), Targets::parse(&f.text))).collect();
     let mut problems = Vec::new();
     for file in files {
         let mut previous = "";
@@ -54,13 +56,17 @@ pub(crate) fn check(root: &Path, files: &[SourceFile]) -> anyhow::Result<()> {
             problems.extend(bad_chapters.map(|text| format!("{}:{}: {text}", file.path, line_no + 1)));
             previous = line;
         }
-        let missing_paths = prose_lines(&file.text).flat_map(|(line_no, line)| quoted_paths(line).map(move |path| (line_no, path)));
+        let missing_paths =
+            prose_lines(&file.text).flat_map(|(line_no, line)| quoted_paths(line).map(move |path| (line_no, path)));
         let missing_paths = missing_paths.filter(|(_, path)| !path_exists(root, path, files));
         problems.extend(missing_paths.map(|(line_no, path)| format!("{}:{line_no}: there is no {path}", file.path)));
         if pages.contains_key(file.path.as_str()) {
-            let all_links = prose_lines(&file.text).flat_map(|(line_no, line)| links(line).into_iter().map(move |link| (line_no, link)));
+            let all_links = prose_lines(&file.text)
+                .flat_map(|(line_no, line)| links(line).into_iter().map(move |link| (line_no, link)));
             let broken = all_links.filter(|(_, link)| !link_resolves(root, &file.path, link, &pages));
-            problems.extend(broken.map(|(line_no, link)| format!("{}:{line_no}: the link {link} leads nowhere", file.path)));
+            problems.extend(
+                broken.map(|(line_no, link)| format!("{}:{line_no}: the link {link} leads nowhere", file.path)),
+            );
         }
     }
     ensure_no_problems(problems)
@@ -92,8 +98,8 @@ fn prose_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     })
 }
 
-/// Returns the chapter references in a line, each with its page. `previous` is the previous line: if this line begins with a chapter sign, the
-/// page is named at the end of `previous`.
+/// Returns the chapter references in a line, each with its page. `previous` is the previous line: if this line begins
+/// with a chapter sign, the page is named at the end of `previous`.
 fn chapter_refs<'a>(previous: &'a str, line: &'a str) -> Vec<(Document<'a>, &'a str)> {
     let mut parts = line.split(SECTION_SIGN);
     let mut before = parts.next().unwrap_or_default();
@@ -107,7 +113,9 @@ fn chapter_refs<'a>(previous: &'a str, line: &'a str) -> Vec<(Document<'a>, &'a 
         if !chapter.is_empty() {
             let document = match (document(before), found.last()) {
                 // In a list of chapters, this one belongs to the same page as the previous one.
-                (Document::Current, Some((previous, last_chapter))) if is_list(before.strip_prefix(last_chapter)) => *previous,
+                (Document::Current, Some((previous, last_chapter))) if is_list(before.strip_prefix(last_chapter)) => {
+                    *previous
+                }
                 (document, _) => document,
             };
             found.push((document, chapter));
@@ -125,10 +133,14 @@ fn is_list(between: Option<&str>) -> bool {
 fn document(before: &str) -> Document<'_> {
     let mut words = before.split_whitespace().rev();
     let last = words.next().unwrap_or_default();
-    let path = last.rsplit(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '/' | '.' | '-' | '_')).find(|part| !part.is_empty());
+    let path = last
+        .rsplit(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '/' | '.' | '-' | '_'))
+        .find(|part| !part.is_empty());
     match path {
         Some(path) if path.ends_with(".md") => Document::Named(path.trim_start_matches("../")),
-        Some(number) if number.parse::<u32>().is_ok() && words.next().is_some_and(|word| word.ends_with("RFC")) => Document::Rfc,
+        Some(number) if number.parse::<u32>().is_ok() && words.next().is_some_and(|word| word.ends_with("RFC")) => {
+            Document::Rfc
+        }
         _ => Document::Current,
     }
 }
@@ -139,11 +151,14 @@ fn chapter_problem(file: &str, document: Document<'_>, chapter: &str, pages: &Pa
         Document::Rfc => return None,
         Document::Current => match pages.get_key_value(file).filter(|(_, page)| !page.chapters.is_empty()) {
             Some(current) => current,
-            None => return Some(format!("chapter {chapter} of which page? Write docs/PAGE.md {SECTION_SIGN}{chapter}")),
+            None => {
+                return Some(format!("chapter {chapter} of which page? Write docs/PAGE.md {SECTION_SIGN}{chapter}"));
+            }
         },
         Document::Named(name) => {
-            let mut candidates =
-                pages.iter().filter(|(path, _)| path.strip_suffix(name).is_some_and(|dir| dir.is_empty() || dir.ends_with('/')));
+            let mut candidates = pages
+                .iter()
+                .filter(|(path, _)| path.strip_suffix(name).is_some_and(|dir| dir.is_empty() || dir.ends_with('/')));
             match (candidates.next(), candidates.next()) {
                 (Some(page), None) => page,
                 (None, _) => return Some(format!("there is no page {name}")),
@@ -156,7 +171,8 @@ fn chapter_problem(file: &str, document: Document<'_>, chapter: &str, pages: &Pa
 
 /// Paths in backticks. A text with placeholders or shell characters is not a path.
 fn quoted_paths(line: &str) -> impl Iterator<Item = &str> {
-    let is_path_like = |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '-' | '_'));
+    let is_path_like =
+        |text: &&str| text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '/' | '.' | '-' | '_'));
     let quoted = line.split('`').skip(1).step_by(2).map(|text| text.trim_start_matches("../").trim_start_matches("./"));
     quoted.filter(is_path_like).filter(|text| text.starts_with(|c: char| c.is_ascii_alphanumeric()))
 }
@@ -167,7 +183,8 @@ fn path_exists(root: &Path, path: &str, files: &[SourceFile]) -> bool {
     if CHECKED_SUFFIXES.iter().any(|ending| path.ends_with(ending)) {
         // A configuration file without a folder is one that the reader creates.
         let is_user_config = rest.is_empty() && path.ends_with(".yaml");
-        return is_user_config || files.iter().any(|f| f.path.strip_suffix(path).is_some_and(|dir| dir.is_empty() || dir.ends_with('/')));
+        return is_user_config
+            || files.iter().any(|f| f.path.strip_suffix(path).is_some_and(|dir| dir.is_empty() || dir.ends_with('/')));
     }
     let is_in_tree = files.iter().any(|f| f.path.strip_prefix(top).is_some_and(|rest| rest.starts_with('/')));
     top.is_empty() || !is_in_tree || root.join(path).exists()
@@ -196,7 +213,8 @@ mod tests {
     use super::*;
 
     fn file(path: &str, text: &str) -> SourceFile {
-        // The tests write `$` for the chapter sign and `~` for backticks. Otherwise this rule would report the examples in this file.
+        // The tests write `$` for the chapter sign and `~` for backticks. Otherwise this rule would report the examples
+        // in this file.
         SourceFile { path: path.to_owned(), text: text.replace('$', "§").replace('~', "`") }
     }
 
@@ -207,16 +225,23 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, &file.text).unwrap();
         }
-        check(root.path(), files).err().map(|err| err.to_string().lines().map(str::to_owned).collect()).unwrap_or_default()
+        check(root.path(), files)
+            .err()
+            .map(|err| err.to_string().lines().map(str::to_owned).collect())
+            .unwrap_or_default()
     }
 
     fn page() -> SourceFile {
-        file("docs/protocol/client.md", "# Client\n## 3. Frame\n### 3.1 Types, all\n```\n## 4 no heading\n```\nSee $3.1.\n")
+        file(
+            "docs/protocol/client.md",
+            "# Client\n## 3. Frame\n### 3.1 Types, all\n```\n## 4 no heading\n```\nSee $3.1.\n",
+        )
     }
 
     #[test]
     fn valid_chapter_references_pass() {
-        let code = "// docs/protocol/client.md $3\n//! (`client.md` $3.1, $3), RFC 6455 $9.9\n/// client.md $3 and $3.1, client.md\n/// $3.\nlet sign = '$';\n";
+        let code = "// docs/protocol/client.md $3\n//! (`client.md` $3.1, $3), RFC 6455 $9.9\n\
+            /// client.md $3 and $3.1, client.md\n/// $3.\nlet sign = '$';\n";
         assert_eq!(problems(&[page(), file("a/x.rs", code)]), [""; 0]);
     }
 
@@ -238,14 +263,16 @@ mod tests {
 
     #[test]
     fn quoted_paths_must_exist() {
-        let code = "// ~a/x.rs~, ~x.rs~, ~../a/~, ~<file>/y.rs~, ~my.yaml~, ~b/y~, ~/etc/y.sh~\n// ~y.rs~ ~b/x.rs~ or ~a/y~\n";
+        let code =
+            "// ~a/x.rs~, ~x.rs~, ~../a/~, ~<file>/y.rs~, ~my.yaml~, ~b/y~, ~/etc/y.sh~\n// ~y.rs~ ~b/x.rs~ or ~a/y~\n";
         let problem = |path| format!("a/x.rs:2: there is no {path}");
         assert_eq!(problems(&[file("a/x.rs", code)]), ["y.rs", "b/x.rs", "a/y"].map(problem));
     }
 
     #[test]
     fn links_must_resolve_to_files_and_headings() {
-        let text = "[a](docs/protocol/client.md) [b](docs/protocol/client.md#31-types-all) [c](https://x.y/z) `[d](none)` [e](docs)\n\
+        let text = "[a](docs/protocol/client.md) [b](docs/protocol/client.md#31-types-all) [c](https://x.y/z) \
+                    `[d](none)` [e](docs)\n\
                     [f](docs/none.md)\n```\n[g](none)\n```\n[h](docs/protocol/client.md#none) [`i`](#none)\n";
         assert_eq!(
             problems(&[page(), file("README.md", text)]),

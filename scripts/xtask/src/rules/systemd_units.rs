@@ -1,4 +1,5 @@
-//! Checks the shipped systemd units: whether the systemd of this machine accepts them, and whether they are as restricted as documented.
+//! Checks the shipped systemd units: whether the systemd of this machine accepts them, and whether they are as
+//! restricted as documented.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +23,8 @@ const EXPOSURE_MAX: [(&str, u32); 10] = [
     ("wukongim-backup.service", 5),
 ];
 
-/// Verifies all units and measures the exposure of the services. If `systemd-analyze` is missing, it reports that this check was skipped.
+/// Verifies all units and measures the exposure of the services. If `systemd-analyze` is missing, it reports that this
+/// check was skipped.
 pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     if Command::new("systemd-analyze").arg("--version").output().is_err() {
         print_status("  skip  units: systemd-analyze is not installed (Debian package systemd)");
@@ -30,15 +32,18 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let units = copy_units(&root.join("systemd"), dir.path())?;
-    let services: Vec<&Path> =
-        units.iter().map(PathBuf::as_path).filter(|unit| unit.extension().is_some_and(|extension| extension == "service")).collect();
+    let services: Vec<&Path> = units
+        .iter()
+        .map(PathBuf::as_path)
+        .filter(|unit| unit.extension().is_some_and(|extension| extension == "service"))
+        .collect();
     if services.len() != EXPOSURE_MAX.len() {
         bail!("{} services are shipped, {} have a bound here", services.len(), EXPOSURE_MAX.len());
     }
     let analyze = || {
         let mut command = Command::new("systemd-analyze");
-        // The colon at the end keeps the search path of this machine, because our units refer to units of the system, such as
-        // `network-online.target`.
+        // The colon at the end keeps the search path of this machine, because our units refer to units of the system,
+        // such as `network-online.target`.
         command.current_dir(dir.path()).env("SYSTEMD_UNIT_PATH", format!("{}:", dir.path().display()));
         command
     };
@@ -47,7 +52,8 @@ pub(crate) fn check(root: &Path) -> anyhow::Result<()> {
     let output = analyze().args(["verify", "--man=no", "--recursive-errors=one"]).args(names).output()?;
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
     // Ignore messages about other units of this machine.
-    let our_messages: Vec<&str> = text.lines().filter(|line| line.contains("wk-") || line.contains("wukongim")).collect();
+    let our_messages: Vec<&str> =
+        text.lines().filter(|line| line.contains("wk-") || line.contains("wukongim")).collect();
     if !output.status.success() || !our_messages.is_empty() {
         bail!("systemd-analyze verify:\n{text}");
     }
@@ -64,7 +70,11 @@ fn copy_units(from: &Path, to: &Path) -> anyhow::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(from)? {
         let path = entry?.path();
         let is_unit = path.extension().is_some_and(|extension| {
-            extension == "service" || extension == "socket" || extension == "target" || extension == "slice" || extension == "timer"
+            extension == "service"
+                || extension == "socket"
+                || extension == "target"
+                || extension == "slice"
+                || extension == "timer"
         });
         if !is_unit {
             continue;

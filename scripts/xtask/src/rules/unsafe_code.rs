@@ -11,7 +11,11 @@ pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     for source_file in sources.iter().filter(|source| !ALLOWED_FILES.contains(&source.path.as_str())) {
         for (index, line) in source_file.text.lines().enumerate() {
             if is_unsafe(line) {
-                problems.push(format!("{}:{}: unsafe code is allowed in three files only", source_file.path, index + 1));
+                problems.push(format!(
+                    "{}:{}: unsafe code is allowed in three files only",
+                    source_file.path,
+                    index + 1
+                ));
             }
         }
     }

@@ -8,7 +8,9 @@ const METRIC_TYPES: &[&str] =
 
 pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
-    for file in sources.iter().filter(|source| source.path.ends_with("/src/metrics_doc.rs") && !source.path.starts_with("daemons/shared/"))
+    for file in sources
+        .iter()
+        .filter(|source| source.path.ends_with("/src/metrics_doc.rs") && !source.path.starts_with("daemons/shared/"))
     {
         // Search the whole folder of the daemon, such as `daemons/api/`, because it may have several crates.
         let end = file.path.match_indices('/').nth(1);
@@ -29,7 +31,8 @@ fn declared_metric(line: &str) -> Option<&str> {
     let (name, kind) = line.trim().trim_end_matches(',').split_once(": ")?;
     let name = name.rsplit(' ').next()?;
     let is_identifier = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
-    (is_identifier && !name.is_empty() && METRIC_TYPES.contains(&kind.trim_start_matches("wk_telemetry::"))).then_some(name)
+    (is_identifier && !name.is_empty() && METRIC_TYPES.contains(&kind.trim_start_matches("wk_telemetry::")))
+        .then_some(name)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Manages backups in a folder: names them, finds the newest full one, and deletes old ones. Other files are never touched.
+//! Manages backups in a folder: names them, finds the newest full one, and deletes old ones. Other files are never
+//! touched.
 
 use std::fs::{self, File};
 use std::io;
@@ -29,7 +30,8 @@ pub(super) fn file_name(now_ms: u64) -> String {
 }
 
 fn is_backup_name(name: &str) -> bool {
-    let matches_pattern = |(pattern, actual): (u8, u8)| if pattern == b'0' { actual.is_ascii_digit() } else { pattern == actual };
+    let matches_pattern =
+        |(pattern, actual): (u8, u8)| if pattern == b'0' { actual.is_ascii_digit() } else { pattern == actual };
     name.len() == FILE_NAME_PATTERN.len() && FILE_NAME_PATTERN.bytes().zip(name.bytes()).all(matches_pattern)
 }
 
@@ -50,10 +52,14 @@ pub(super) fn read_backup_from(file: io::Result<File>, path: &Path) -> Result<Op
 
 /// Complete backups in a folder, newest first.
 fn list_backups(folder: &Path) -> io::Result<Vec<Backup>> {
-    let is_backup_file =
-        |entry: &fs::DirEntry| entry.file_name().to_str().is_some_and(is_backup_name) && entry.file_type().is_ok_and(|kind| kind.is_file());
-    let mut found: Vec<Backup> =
-        fs::read_dir(folder)?.flatten().filter(is_backup_file).filter_map(|entry| read_backup(&entry.path()).ok()?).collect();
+    let is_backup_file = |entry: &fs::DirEntry| {
+        entry.file_name().to_str().is_some_and(is_backup_name) && entry.file_type().is_ok_and(|kind| kind.is_file())
+    };
+    let mut found: Vec<Backup> = fs::read_dir(folder)?
+        .flatten()
+        .filter(is_backup_file)
+        .filter_map(|entry| read_backup(&entry.path()).ok()?)
+        .collect();
     found.sort_by_key(|backup| std::cmp::Reverse(backup.manifest.created_at_ms));
     Ok(found)
 }
@@ -62,14 +68,23 @@ fn list_backups(folder: &Path) -> io::Result<Vec<Backup>> {
 pub(super) fn find_full_backup(path: &Path) -> Result<Backup, Failure> {
     let usage_failure = |text: String| Failure::new(Exit::Usage, text);
     if path.is_dir() {
-        let found = list_backups(path).map_err(|err| io_failure(path, &err))?.into_iter().find(|backup| backup.manifest.base.is_none());
-        return found.ok_or_else(|| usage_failure(format!("{} has no full backup yet: make one without --since", path.display())));
+        let found = list_backups(path)
+            .map_err(|err| io_failure(path, &err))?
+            .into_iter()
+            .find(|backup| backup.manifest.base.is_none());
+        return found.ok_or_else(|| {
+            usage_failure(format!("{} has no full backup yet: make one without --since", path.display()))
+        });
     }
     let display_path = path.display();
     match read_backup(path) {
         Ok(Some(backup)) if backup.manifest.base.is_none() => Ok(backup),
-        Ok(Some(_)) => Err(usage_failure(format!("{display_path} is an incremental backup: name the full backup that it is based on"))),
-        Ok(None) => Err(Failure::new(Exit::Incomplete, format!("{display_path} is cut or damaged: make a new full backup"))),
+        Ok(Some(_)) => Err(usage_failure(format!(
+            "{display_path} is an incremental backup: name the full backup that it is based on"
+        ))),
+        Ok(None) => {
+            Err(Failure::new(Exit::Incomplete, format!("{display_path} is cut or damaged: make a new full backup")))
+        }
         Err(ReadError::Read { source, .. }) => Err(io_failure(path, &source)),
         Err(err) => Err(usage_failure(format!("{display_path}: {err}"))),
     }
@@ -85,17 +100,19 @@ pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes incomplete files of killed runs. Then deletes old backups of the same cluster as `newest`, so that `keep` are left. Returns the
-/// deleted backups.
+/// Deletes incomplete files of killed runs. Then deletes old backups of the same cluster as `newest`, so that `keep`
+/// are left. Returns the deleted backups.
 pub(super) fn prune(folder: &Path, newest: &Path, keep: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
     let delete_failure = |path: &Path, err: &io::Error| {
-        let text = format!("{} is whole, but an older one could not be deleted: {}: {err}", newest.display(), path.display());
+        let text =
+            format!("{} is whole, but an older one could not be deleted: {}: {err}", newest.display(), path.display());
         Failure::new(Exit::Incomplete, text)
     };
     remove_partial_files(folder).map_err(|err| delete_failure(folder, &err))?;
     let Some(keep) = keep else { return Ok(Vec::new()) };
     let found = list_backups(folder).map_err(|err| delete_failure(folder, &err))?;
-    let Some(cluster) = found.iter().find(|backup| backup.path == newest).map(|backup| backup.manifest.cluster.clone()) else {
+    let Some(cluster) = found.iter().find(|backup| backup.path == newest).map(|backup| backup.manifest.cluster.clone())
+    else {
         return Ok(Vec::new());
     };
     let mut backups: Vec<Backup> = found.into_iter().filter(|backup| backup.manifest.cluster == cluster).collect();
@@ -108,17 +125,21 @@ pub(super) fn prune(folder: &Path, newest: &Path, keep: Option<u32>) -> Result<V
     Ok(expired)
 }
 
-/// Selects the backups to delete, so that `keep` are left. `backups`: newest first. A full backup also stays while one of the kept increments needs it.
-/// An increment whose full backup is gone does not count.
+/// Selects the backups to delete, so that `keep` are left. `backups`: newest first. A full backup also stays while one
+/// of the kept increments needs it. An increment whose full backup is gone does not count.
 fn select_expired(backups: &[Backup], keep: usize) -> Vec<PathBuf> {
     let base_time_ms = |backup: &Backup| backup.manifest.base.as_ref().map(|base| base.created_at_ms);
-    let has_full_backup =
-        |created_at_ms: u64| backups.iter().any(|backup| backup.manifest.created_at_ms == created_at_ms && base_time_ms(backup).is_none());
-    let retained: Vec<&Backup> = backups.iter().filter(|backup| base_time_ms(backup).is_none_or(has_full_backup)).take(keep).collect();
+    let has_full_backup = |created_at_ms: u64| {
+        backups.iter().any(|backup| backup.manifest.created_at_ms == created_at_ms && base_time_ms(backup).is_none())
+    };
+    let retained: Vec<&Backup> =
+        backups.iter().filter(|backup| base_time_ms(backup).is_none_or(has_full_backup)).take(keep).collect();
     let oldest_ms = retained.iter().map(|backup| backup.manifest.created_at_ms).min();
     let Some(oldest_ms) = oldest_ms.filter(|_| retained.len() == keep) else { return Vec::new() };
     let is_needed = |created_at_ms: u64| retained.iter().any(|backup| base_time_ms(backup) == Some(created_at_ms));
-    let expired = backups.iter().filter(|backup| backup.manifest.created_at_ms < oldest_ms && !is_needed(backup.manifest.created_at_ms));
+    let expired = backups
+        .iter()
+        .filter(|backup| backup.manifest.created_at_ms < oldest_ms && !is_needed(backup.manifest.created_at_ms));
     expired.map(|backup| backup.path.clone()).collect()
 }
 
@@ -130,14 +151,21 @@ mod tests {
 
     fn write_backup(folder: &Path, cluster: &str, created_at_ms: u64, since: Option<u64>) -> PathBuf {
         let since = since.map(|created_at_ms| BaseBackup { created_at_ms, files: Vec::new() });
-        let manifest = Manifest { format: FORMAT_VERSION, cluster: cluster.to_owned(), created_at_ms, base: since, ..Manifest::default() };
+        let manifest = Manifest {
+            format: FORMAT_VERSION,
+            cluster: cluster.to_owned(),
+            created_at_ms,
+            base: since,
+            ..Manifest::default()
+        };
         let path = folder.join(file_name(created_at_ms));
         Writer::new(File::create(&path).unwrap(), manifest).unwrap().finish().unwrap();
         path
     }
 
     fn file_names(folder: &Path) -> Vec<String> {
-        let mut names: Vec<String> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
+        let mut names: Vec<String> =
+            fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }
@@ -146,9 +174,16 @@ mod tests {
     fn names_sort_by_time() {
         assert_eq!(file_name(1_700_000_000_123), "wukongim-2023-11-14T221320.123Z.tar");
         assert!(
-            is_backup_name(&file_name(0)) && file_name(999) < file_name(1_000) && file_name(1_000) < file_name(u64::from(u32::MAX) * 1_000)
+            is_backup_name(&file_name(0))
+                && file_name(999) < file_name(1_000)
+                && file_name(1_000) < file_name(u64::from(u32::MAX) * 1_000)
         );
-        for other in ["wukongim-my own.tar", "wukongim-2023-11-14T221320.123Z.tar.gz", "wukongim-2023-11-14T221320.123Z.zip", "x"] {
+        for other in [
+            "wukongim-my own.tar",
+            "wukongim-2023-11-14T221320.123Z.tar.gz",
+            "wukongim-2023-11-14T221320.123Z.zip",
+            "x",
+        ] {
             assert!(!is_backup_name(other), "{other}");
         }
     }
@@ -166,7 +201,10 @@ mod tests {
 
         assert_eq!(prune(folder, &backups[3], Some(2)).unwrap(), [backups[1].clone(), backups[0].clone()]);
         let mut expected: Vec<String> = others.map(str::to_owned).into();
-        expected.extend([&other_cluster, &backups[2], &backups[3]].map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()));
+        expected.extend(
+            [&other_cluster, &backups[2], &backups[3]]
+                .map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()),
+        );
         expected.sort();
         assert_eq!(file_names(folder), expected);
         assert!(prune(folder, &backups[3], Some(2)).unwrap().is_empty());
@@ -185,8 +223,8 @@ mod tests {
     fn prune_keeps_base_of_retained_increment() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path();
-        let [old, full, new, newer] =
-            [(1, None), (2, None), (3, Some(2)), (4, Some(2))].map(|(time_ms, since)| write_backup(folder, "c", time_ms, since));
+        let [old, full, new, newer] = [(1, None), (2, None), (3, Some(2)), (4, Some(2))]
+            .map(|(time_ms, since)| write_backup(folder, "c", time_ms, since));
         assert_eq!(prune(folder, &newer, Some(1)).unwrap(), [new, old]);
         assert_eq!(super::find_full_backup(folder).unwrap().path, full);
         assert!(super::find_full_backup(&newer).unwrap_err().message.contains("full backup"));

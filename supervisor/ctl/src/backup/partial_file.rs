@@ -1,7 +1,8 @@
 //! File that appears only when it is complete: it is written under another name, synced, then renamed.
 //!
-//! The file is locked while it is written. Network folders differ here: an SMB share lets no other descriptor read a locked file (flock(2), "CIFS
-//! details"), NFS locks only files that are open for writing, and some have no locks at all.
+//! The file is locked while it is written. Network folders differ here: an SMB share lets no other descriptor read a
+//! locked file (flock(2), "CIFS details"), NFS locks only files that are open for writing, and some have no locks at
+//! all.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Seek as _, Write};
@@ -23,7 +24,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);
 /// Requests an exclusive lock. Tests replace it, to behave like network folders.
 type LockFn = fn(&File) -> Result<(), TryLockError>;
 
-/// File that is being written. If this value is dropped before the end, the file is removed. After a kill, the next run removes it.
+/// File that is being written. If this value is dropped before the end, the file is removed. After a kill, the next run
+/// removes it.
 #[derive(Debug)]
 pub(super) struct PartialFile {
     file: File,
@@ -57,18 +59,23 @@ impl PartialFile {
     pub(super) fn write(&mut self, data: &[u8]) -> Result<(), Failure> {
         self.unsynced_bytes += data.len();
         let should_sync = self.unsynced_bytes >= SYNC_INTERVAL_BYTES;
-        self.file.write_all(data).and_then(|()| if should_sync { self.sync() } else { Ok(()) }).map_err(|err| io_failure(&self.path, &err))
+        self.file
+            .write_all(data)
+            .and_then(|()| if should_sync { self.sync() } else { Ok(()) })
+            .map_err(|err| io_failure(&self.path, &err))
     }
 
     fn sync(&mut self) -> io::Result<()> {
         self.unsynced_bytes = 0;
         self.file.sync_data()?;
-        // Drop the data from the page cache, because the node needs this memory for its own reads. Some file systems ignore the advice.
+        // Drop the data from the page cache, because the node needs this memory for its own reads. Some file systems
+        // ignore the advice.
         rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::DontNeed).ok();
         Ok(())
     }
 
-    /// Renames the file to its final name if `check` accepts it, and returns the result of `check`. `check` gets the descriptor that holds the lock.
+    /// Renames the file to its final name if `check` accepts it, and returns the result of `check`. `check` gets the
+    /// descriptor that holds the lock.
     pub(super) fn finish<T>(mut self, check: impl FnOnce(File) -> Result<T, Failure>) -> Result<T, Failure> {
         let written = self.file.sync_all().and_then(|()| self.file.rewind()).and_then(|()| self.file.try_clone());
         let checked = check(written.map_err(|err| io_failure(&self.path, &err))?)?;
@@ -77,7 +84,9 @@ impl PartialFile {
         let folder = self.final_path.parent().unwrap_or(Path::new("/"));
         match File::open(folder).and_then(|folder| folder.sync_all()) {
             // Some network folders cannot be synced. Their server is responsible for durability.
-            Err(err) if !matches!(err.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Err(io_failure(folder, &err)),
+            Err(err) if !matches!(err.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
+                Err(io_failure(folder, &err))
+            }
             _ => Ok(checked),
         }
     }
@@ -171,7 +180,8 @@ mod tests {
         partial.write(b"whole").unwrap();
         fs::remove_file(&partial.path).unwrap();
         let mut content = String::new();
-        let result = partial.finish(|mut file| file.read_to_string(&mut content).map_err(|err| io_failure(dir.path(), &err)));
+        let result =
+            partial.finish(|mut file| file.read_to_string(&mut content).map_err(|err| io_failure(dir.path(), &err)));
         assert_eq!((content.as_str(), result.is_err()), ("whole", true));
     }
 }

@@ -1,4 +1,5 @@
-//! Prints the progress of a backup or restore. On a terminal, one line is updated in place. Otherwise a line or a JSON object is printed every 10 s.
+//! Prints the progress of a backup or restore. On a terminal, one line is updated in place. Otherwise a line or a JSON
+//! object is printed every 10 s.
 
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
@@ -41,7 +42,14 @@ impl Progress {
             (Box::new(io::stdout()), io::stdout().is_terminal())
         };
         let now = Instant::now();
-        Self { out, output, in_place: is_terminal && output == Output::Table, total_bytes, started_at: now, printed_at: now }
+        Self {
+            out,
+            output,
+            in_place: is_terminal && output == Output::Table,
+            total_bytes,
+            started_at: now,
+            printed_at: now,
+        }
     }
 
     /// Prints the progress if it is time to.
@@ -51,7 +59,9 @@ impl Progress {
         }
         self.printed_at = Instant::now();
         let text = match self.output {
-            Output::Table if self.in_place => format!("\r\x1b[2K{}", format_line(done_bytes, self.total_bytes, self.started_at.elapsed())),
+            Output::Table if self.in_place => {
+                format!("\r\x1b[2K{}", format_line(done_bytes, self.total_bytes, self.started_at.elapsed()))
+            }
             Output::Table => format!("{}\n", format_line(done_bytes, self.total_bytes, self.started_at.elapsed())),
             Output::Json | Output::Yaml => {
                 format!("{}\n", json::stream_item(&json!({ "done": done_bytes, "all": self.total_bytes }), self.output))

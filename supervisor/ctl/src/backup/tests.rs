@@ -19,7 +19,11 @@ fn backup_parts() -> Vec<Result<BackupPart, Status>> {
 fn backup_parts_for(manifest: Manifest) -> Vec<Result<BackupPart, Status>> {
     let archive = Writer::new(Vec::new(), manifest).unwrap().finish().unwrap();
     let total = u64::try_from(archive.len()).unwrap();
-    archive.chunks(700).enumerate().map(|(n, data)| Ok(BackupPart { total: if n == 0 { total } else { 0 }, data: data.to_vec() })).collect()
+    archive
+        .chunks(700)
+        .enumerate()
+        .map(|(n, data)| Ok(BackupPart { total: if n == 0 { total } else { 0 }, data: data.to_vec() }))
+        .collect()
 }
 
 async fn receive_into(parts: Vec<Result<BackupPart, Status>>, target: &Path) -> Result<CompletedBackup, Failure> {
@@ -50,7 +54,10 @@ async fn only_a_complete_backup_replaces_the_old_file() {
     // The part file of a backup that was killed is replaced.
     fs::write(&partial_path, "half").unwrap();
     let completed = receive_into(backup_parts(), &file).await.unwrap();
-    assert_eq!((completed.moment_ms, completed.bytes, partial_path.exists()), (BACKUP_TIME_MS, fs::metadata(&file).unwrap().len(), false));
+    assert_eq!(
+        (completed.moment_ms, completed.bytes, partial_path.exists()),
+        (BACKUP_TIME_MS, fs::metadata(&file).unwrap().len(), false)
+    );
     assert!(folder::read_backup(&file).unwrap().is_some());
 
     // The part file of a backup that is still running is kept.
@@ -75,11 +82,17 @@ async fn folder_target_gets_generated_file_name() {
 async fn rejects_increment_after_data_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let sst_files = |bytes| vec![wk_backup::FileEntry::new("cluster/data/000007.sst", bytes)];
-    let full = Backup { path: dir.path().join("full.tar"), bytes: 0, manifest: Manifest { files: sst_files(5), ..manifest() } };
+    let full = Backup {
+        path: dir.path().join("full.tar"),
+        bytes: 0,
+        manifest: Manifest { files: sst_files(5), ..manifest() },
+    };
     let target = Target::from_arg(&dir.path().join("new.tar")).unwrap();
     for (bytes, code) in [(5, None), (6, Some(Exit::Usage.code()))] {
         let since = Some(BaseBackup { created_at_ms: BACKUP_TIME_MS, files: sst_files(bytes) });
-        let completed = receive(iter(backup_parts_for(Manifest { base: since, ..manifest() })), &target, Some(&full), Output::Name).await;
+        let completed =
+            receive(iter(backup_parts_for(Manifest { base: since, ..manifest() })), &target, Some(&full), Output::Name)
+                .await;
         assert_eq!(completed.err().map(|failure| failure.code), code);
     }
 }

@@ -78,7 +78,10 @@ mod tests {
 
     #[test]
     fn parses_rate_as_byte_size() {
-        assert_eq!([parse_rate("64MB"), parse_rate("1g/s"), parse_rate(" 500 kb ")], [Ok(64 << 20), Ok(1 << 30), Ok(500 << 10)]);
+        assert_eq!(
+            [parse_rate("64MB"), parse_rate("1g/s"), parse_rate(" 500 kb ")],
+            [Ok(64 << 20), Ok(1 << 30), Ok(500 << 10)]
+        );
         for text in ["0", "fast", "-1", "", "1.5GB"] {
             assert!(parse_rate(text).is_err(), "{text}");
         }

@@ -68,14 +68,16 @@ pub(crate) enum PluginCommand {
     Replay {
         /// Plugin id, as `wkctl plugins` shows it
         plugin: String,
-        /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest stored message
+        /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest
+        /// stored message
         #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
         from: Option<u64>,
     },
 }
 
 impl PluginCommand {
-    /// Converts a command about stored messages into the matching webhook command. Plugins receive stored messages like webhooks do.
+    /// Converts a command about stored messages into the matching webhook command. Plugins receive stored messages like
+    /// webhooks do.
     pub(crate) fn to_webhook_command(&self) -> Option<WebhookCommand> {
         let endpoint_name = |plugin: &str| format!("plugin:{plugin}");
         Some(match self {
@@ -118,7 +120,8 @@ pub(crate) enum WebhookCommand {
     Replay {
         /// Name, as `wkctl webhooks` shows it
         webhook: String,
-        /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest stored message
+        /// Where to begin: an age (2h) or a time (2026-05-01 08:00, with or without a time zone); default: the oldest
+        /// stored message
         #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
         from: Option<u64>,
     },

@@ -46,7 +46,10 @@ const EDIT_DISTANCE_MAX: usize = 2;
 pub(crate) fn parse(args: &[OsString]) -> Result<Cli, Error> {
     let command = Cli::command();
     let help = format!("{}\n\n{EXIT_CODES}", overview(&command));
-    let matches = command.override_help(help).try_get_matches_from(args).map_err(|error| improve_error(&error, args).unwrap_or(error))?;
+    let matches = command
+        .override_help(help)
+        .try_get_matches_from(args)
+        .map_err(|error| improve_error(&error, args).unwrap_or(error))?;
     Cli::from_arg_matches(&matches)
 }
 
@@ -61,7 +64,8 @@ fn overview(command: &Command) -> String {
     }
     let options: String = command.get_arguments().map(format_option).collect();
     format!(
-        "{text}\nOptions:\n{options}  -V, --version        Print the version\n  -h, --help           Print help; after a command, with its details"
+        "{text}\nOptions:\n{options}  -V, --version        Print the version\n  -h, --help           Print help; after \
+         a command, with its details"
     )
 }
 
@@ -81,10 +85,16 @@ fn improve_error(error: &Error, args: &[OsString]) -> Option<Error> {
     }
     // Parse only the options before the command, and keep the rest as words.
     let command = Cli::command();
-    let outer = Command::new("wkctl").args(command.get_arguments()).allow_external_subcommands(true).try_get_matches_from(args).ok()?;
+    let outer = Command::new("wkctl")
+        .args(command.get_arguments())
+        .allow_external_subcommands(true)
+        .try_get_matches_from(args)
+        .ok()?;
     let text = match outer.subcommand() {
         None => format!("a command is missing\n\n{}", overview(&command)),
-        Some(("scale", rest)) => scale_syntax_hint(&rest.get_many::<OsString>("")?.filter_map(|word| word.to_str()).collect::<Vec<_>>())?,
+        Some(("scale", rest)) => {
+            scale_syntax_hint(&rest.get_many::<OsString>("")?.filter_map(|word| word.to_str()).collect::<Vec<_>>())?
+        }
         Some((name, _)) if name == "help" || command.find_subcommand(name).is_some() => return None,
         Some((name, _)) => unknown_command_hint(name),
     };
@@ -93,7 +103,8 @@ fn improve_error(error: &Error, args: &[OsString]) -> Option<Error> {
 
 /// Hint for `scale POOL N`.
 fn scale_syntax_hint(words: &[&str]) -> Option<String> {
-    let joined = words.windows(2).filter(|pair| pair.iter().all(|word| !word.starts_with("--"))).map(|pair| pair.join("="));
+    let joined =
+        words.windows(2).filter(|pair| pair.iter().all(|word| !word.starts_with("--"))).map(|pair| pair.join("="));
     let suggested = joined.into_iter().find(|text| text.parse::<Resize>().is_ok())?;
     Some(format!("pool and number are one argument: `wkctl scale {suggested}`"))
 }
@@ -101,7 +112,8 @@ fn scale_syntax_hint(words: &[&str]) -> Option<String> {
 fn unknown_command_hint(name: &str) -> String {
     let input = name.to_ascii_lowercase();
     let commands = || COMMAND_GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
-    let distance = |command: &str| if command.starts_with(&input) { 0 } else { strsim::damerau_levenshtein(command, &input) };
+    let distance =
+        |command: &str| if command.starts_with(&input) { 0 } else { strsim::damerau_levenshtein(command, &input) };
     let min_distance = commands().map(distance).min().filter(|edits| *edits <= EDIT_DISTANCE_MAX.min(input.len() / 2));
     let suggested: Vec<&str> = match SYNONYMS.iter().find(|(words, _)| words.contains(&input.as_str())) {
         Some((_, command)) => vec![command],
@@ -124,7 +136,8 @@ mod tests {
     #[test]
     fn each_visible_command_is_in_exactly_one_group() {
         let command = Cli::command();
-        let mut visible: Vec<&str> = command.get_subcommands().filter(|c| !c.is_hide_set()).map(Command::get_name).collect();
+        let mut visible: Vec<&str> =
+            command.get_subcommands().filter(|c| !c.is_hide_set()).map(Command::get_name).collect();
         let mut grouped = COMMAND_GROUPS.map(|(_, names)| names).concat();
         visible.sort_unstable();
         grouped.sort_unstable();

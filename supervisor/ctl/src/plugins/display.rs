@@ -27,14 +27,18 @@ pub(super) fn state_label(plugin: &pb::Plugin) -> &'static str {
 pub(super) fn plugin_json(plugin: &pb::Plugin, log_lines: &[String]) -> Value {
     let calls = |calls: &pb::Calls| {
         json!({
-            "method": calls.method, "calls": calls.calls, "failed": calls.failed, "median_us": calls.median_us, "p99_us": calls.p99_us,
+            "method": calls.method, "calls": calls.calls, "failed": calls.failed, "median_us": calls.median_us,
+                "p99_us": calls.p99_us,
             "waiting": calls.waiting, "dropped": calls.dropped, "paused": calls.paused,
         })
     };
     json!({
-        "no": plugin.no, "file": plugin.name, "state": state_label(plugin), "version": plugin.version, "methods": plugin.methods,
-        "priority": plugin.priority, "pid": plugin.pid, "started_at_ms": plugin.started_at_ms, "restarts": plugin.restarts,
-        "last_error": plugin.last_error, "external": plugin.external, "calls": plugin.calls.iter().map(calls).collect::<Vec<_>>(),
+        "no": plugin.no, "file": plugin.name, "state": state_label(plugin), "version": plugin.version,
+            "methods": plugin.methods,
+        "priority": plugin.priority, "pid": plugin.pid, "started_at_ms": plugin.started_at_ms,
+            "restarts": plugin.restarts,
+        "last_error": plugin.last_error, "external": plugin.external,
+            "calls": plugin.calls.iter().map(calls).collect::<Vec<_>>(),
         "log": log_lines,
     })
 }
@@ -74,8 +78,9 @@ pub(super) fn render_table(plugins: &[(&pb::Plugin, Vec<String>)], now_ms: i64, 
         if !plugin.last_error.is_empty() {
             text.push_str(&format!("\n  ↳ {}", paint.warn(&plugin.last_error)));
         }
-        let truncate =
-            |line: &String| screen::width().map_or_else(|| line.clone(), |width| screen::truncate(line, width.saturating_sub(4)));
+        let truncate = |line: &String| {
+            screen::width().map_or_else(|| line.clone(), |width| screen::truncate(line, width.saturating_sub(4)))
+        };
         log.iter().filter(|line| !line.is_empty()).for_each(|line| text.push_str(&format!("\n  │ {}", truncate(line))));
     }
     text
@@ -102,7 +107,12 @@ pub(super) fn render_settings(plugin: &pb::Plugin, config: &Map<String, Value>) 
         Some(other) => other.to_string(),
     };
     for field in &plugin.template {
-        table.add_row(vec![field.name.clone(), field.r#type.clone(), format_value(config.get(&field.name)), field.label.clone()]);
+        table.add_row(vec![
+            field.name.clone(),
+            field.r#type.clone(),
+            format_value(config.get(&field.name)),
+            field.label.clone(),
+        ]);
     }
     for (key, value) in config.iter().filter(|(key, _)| !plugin.template.iter().any(|field| field.name == **key)) {
         table.add_row(vec![key.clone(), String::new(), format_value(Some(value)), String::new()]);
@@ -115,7 +125,14 @@ mod tests {
     use super::*;
 
     fn plugin() -> pb::Plugin {
-        let calls = pb::Calls { method: "Send".into(), calls: 7, failed: 1, median_us: 120, p99_us: 1_500_000, ..pb::Calls::default() };
+        let calls = pb::Calls {
+            method: "Send".into(),
+            calls: 7,
+            failed: 1,
+            median_us: 120,
+            p99_us: 1_500_000,
+            ..pb::Calls::default()
+        };
         pb::Plugin {
             no: "wk.plugin.a".into(),
             version: "1.0".into(),

@@ -70,7 +70,8 @@ impl BackupInputs {
 
     /// Size of the data in both. Unit: bytes.
     pub(super) fn total_bytes(&self) -> u64 {
-        let size_of_input = |input: &BackupInput| input.reader.manifest().files.iter().map(|file| file.bytes).sum::<u64>();
+        let size_of_input =
+            |input: &BackupInput| input.reader.manifest().files.iter().map(|file| file.bytes).sum::<u64>();
         size_of_input(&self.first) + self.increment.as_ref().map_or(0, size_of_input)
     }
 
@@ -79,7 +80,8 @@ impl BackupInputs {
         match &self.first.reader.manifest().base {
             Some(base) => {
                 let (name, base_time) = (&self.first.name, format_time(base.created_at_ms));
-                let text = format!("{name} is an increment to the full backup of {base_time}: wkctl restore THAT {name}");
+                let text =
+                    format!("{name} is an increment to the full backup of {base_time}: wkctl restore THAT {name}");
                 Err(Failure::new(Exit::Usage, text))
             }
             None => Ok(()),
@@ -101,7 +103,10 @@ pub(crate) fn check_increment_base(full: &Manifest, increment: &Manifest) -> Res
     let base_files: BTreeMap<&str, u64> = full.files.iter().map(|file| (file.name.as_str(), file.bytes)).collect();
     let has_all_files = base.files.iter().all(|file| base_files.get(file.name.as_str()) == Some(&file.bytes));
     if (&full.cluster, full.created_at_ms) != (&increment.cluster, base.created_at_ms) || !has_all_files {
-        return Err(format!("these do not belong together; the full backup of {} is needed", format_time(base.created_at_ms)));
+        return Err(format!(
+            "these do not belong together; the full backup of {} is needed",
+            format_time(base.created_at_ms)
+        ));
     }
     Ok(())
 }

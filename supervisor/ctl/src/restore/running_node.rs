@@ -1,5 +1,5 @@
-//! Finds out whether a running node uses the data folder of a restore. The locks in that folder are not enough: when it is moved or
-//! removed, they go with it, and the node writes its next files into the restored folder.
+//! Finds out whether a running node uses the data folder of a restore. The locks in that folder are not enough: when it
+//! is moved or removed, they go with it, and the node writes its next files into the restored folder.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -28,7 +28,10 @@ pub(super) fn ensure_stopped(paths: &TargetPaths) -> Result<(), Failure> {
     let deadline = Instant::now() + STOP_TIMEOUT;
     while let Some(command) = stop_advice(paths) {
         if Instant::now() >= deadline {
-            return Err(Failure::new(Exit::Temporary, format!("the node of {} runs: stop it first ({command})", paths.data.display())));
+            return Err(Failure::new(
+                Exit::Temporary,
+                format!("the node of {} runs: stop it first ({command})", paths.data.display()),
+            ));
         }
         std::thread::park_timeout(POLL_INTERVAL);
     }
@@ -46,30 +49,43 @@ fn stop_advice(paths: &TargetPaths) -> Option<String> {
         };
         return Some(command.to_owned());
     }
-    // Several nodes can have the same default runtime folder, so compare the data folder wherever it is known: that of the installed node
-    // was compared above, and a supervisor records its own.
+    // Several nodes can have the same default runtime folder, so compare the data folder wherever it is known: that of
+    // the installed node was compared above, and a supervisor records its own.
     let is_installed = |dir: &Path| installed_set.is_some() && dir.starts_with(RUNTIME_BASE);
-    let has_target_id = |dir: &Path| paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir);
+    let has_target_id =
+        |dir: &Path| paths.node_runtime_dirs.iter().any(|node_dir| node_dir == dir) && !is_installed(dir);
     let is_target_node = |dir: &Path| saved_config(dir).map_or_else(|| has_target_id(dir), uses_target_data);
     if let Some(dir) = runtime_folders(paths).into_iter().find(|dir| is_target_node(dir) && has_listener(dir)) {
         return Some(match UnixStream::connect(dir.join("control.sock")) {
             Ok(_) => format!("`wkctl --runtime {} stop --supervisor`", dir.display()),
-            Err(_) => format!("its daemons run without a supervisor in {}; `wksupervisor reap` ends those of a killed one", dir.display()),
+            Err(_) => format!(
+                "its daemons run without a supervisor in {}; `wksupervisor reap` ends those of a killed one",
+                dir.display()
+            ),
         });
     }
-    let is_held = |lock: &str| File::open(paths.data.join(lock)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)));
+    let is_held = |lock: &str| {
+        File::open(paths.data.join(lock)).is_ok_and(|file| matches!(file.try_lock(), Err(TryLockError::WouldBlock)))
+    };
     LOCK_FILES.into_iter().any(is_held).then(|| "`wkctl stop --supervisor`, or `systemctl stop wukongim`".to_owned())
 }
 
-/// Possible runtime folders: those that follow from the configuration, and those of running processes, which may have got theirs from
-/// `--runtime` or from other variables.
+/// Possible runtime folders: those that follow from the configuration, and those of running processes, which may have
+/// got theirs from `--runtime` or from other variables.
 fn runtime_folders(paths: &TargetPaths) -> BTreeSet<PathBuf> {
-    let mut folders: BTreeSet<PathBuf> = paths.runtime_bases.iter().flat_map(|base| dir_entries(base).chain([base.clone()])).collect();
+    let mut folders: BTreeSet<PathBuf> =
+        paths.runtime_bases.iter().flat_map(|base| dir_entries(base).chain([base.clone()])).collect();
     for process in procfs::process::all_processes().into_iter().flatten().flatten() {
         if process.stat().is_ok_and(|stat| stat.comm == "wksupervisor") {
             folders.extend(crate::discovery::runtime_dir_of_pid(process.pid().unsigned_abs()));
         }
-        folders.extend(process.environ().ok().and_then(|mut variables| variables.remove(OsStr::new("WK_RUNTIME"))).map(PathBuf::from));
+        folders.extend(
+            process
+                .environ()
+                .ok()
+                .and_then(|mut variables| variables.remove(OsStr::new("WK_RUNTIME")))
+                .map(PathBuf::from),
+        );
     }
     folders
 }
@@ -84,7 +100,10 @@ fn saved_config(dir: &Path) -> Option<Config> {
 /// Whether a supervisor or a daemon listens in this runtime folder. `h` has the health sockets of the daemons.
 fn has_listener(dir: &Path) -> bool {
     let is_socket = |path: &PathBuf| path.metadata().is_ok_and(|file| file.file_type().is_socket());
-    dir_entries(dir).chain(dir_entries(&dir.join("h"))).filter(is_socket).any(|socket| UnixStream::connect(socket).is_ok())
+    dir_entries(dir)
+        .chain(dir_entries(&dir.join("h")))
+        .filter(is_socket)
+        .any(|socket| UnixStream::connect(socket).is_ok())
 }
 
 fn dir_entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -93,6 +112,8 @@ fn dir_entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// The path without symbolic links, even if its last parts no longer exist.
 fn resolve_symlinks(path: &Path) -> PathBuf {
-    let existing = path.ancestors().find_map(|ancestor| Some(fs::canonicalize(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)));
+    let existing = path
+        .ancestors()
+        .find_map(|ancestor| Some(fs::canonicalize(ancestor).ok()?.join(path.strip_prefix(ancestor).ok()?)));
     existing.unwrap_or_else(|| path.to_owned())
 }

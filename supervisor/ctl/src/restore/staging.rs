@@ -1,5 +1,5 @@
-//! Unpacks files into temporary folders and moves them into place at the end. After an error nothing is left, and the leftovers of a
-//! killed restore have no effect.
+//! Unpacks files into temporary folders and moves them into place at the end. After an error nothing is left, and the
+//! leftovers of a killed restore have no effect.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -57,7 +57,8 @@ impl StagedRestore {
                 staged.target_dirs.push(folder);
             }
         }
-        // Move the data folder last. Then a restore that is killed cannot leave a node that has its data but not its plugins.
+        // Move the data folder last. Then a restore that is killed cannot leave a node that has its data but not its
+        // plugins.
         staged.target_dirs.rotate_left(1);
         for folder in staged.target_dirs.clone() {
             staged.create_dirs(&folder)?;
@@ -103,8 +104,8 @@ impl StagedRestore {
         created.and_then(|()| marker.write(&staging_dir)).map_err(|err| io_failure(&staging_dir, &err))
     }
 
-    /// Moves everything into place. Returns the file with the settings of the backup, if there is one, and the folders that were restored
-    /// under another name because the usual one was not empty.
+    /// Moves everything into place. Returns the file with the settings of the backup, if there is one, and the folders
+    /// that were restored under another name because the usual one was not empty.
     pub(super) fn commit(mut self, paths: &TargetPaths) -> Result<(Option<PathBuf>, Vec<PathBuf>), Failure> {
         let text = self.take_config().map_err(|err| io_failure(&self.data, &err))?;
         for folder in self.target_dirs.clone() {
@@ -123,14 +124,17 @@ impl StagedRestore {
         self.created_paths.clear();
         self.created_dirs.clear();
         let renamed = [(&self.plugins, &paths.plugins), (&self.plugin_data, &paths.plugin_data)];
-        let renamed = renamed.into_iter().filter(|(actual, intended)| actual != intended && self.target_dirs.contains(actual));
+        let renamed =
+            renamed.into_iter().filter(|(actual, intended)| actual != intended && self.target_dirs.contains(actual));
         Ok((settings_file, renamed.map(|(actual, _)| actual.clone()).collect()))
     }
 
-    /// Moves the unpacked files of a folder into place. `cluster` is last, because the restore only counts as complete when it exists.
+    /// Moves the unpacked files of a folder into place. `cluster` is last, because the restore only counts as complete
+    /// when it exists.
     fn move_into_place(&mut self, folder: &Path) -> io::Result<()> {
         let staging_dir = folder.join(RESTORE_TEMP_DIR);
-        let mut names: Vec<_> = fs::read_dir(&staging_dir)?.map(|entry| entry.map(|entry| entry.file_name())).collect::<Result<_, _>>()?;
+        let mut names: Vec<_> =
+            fs::read_dir(&staging_dir)?.map(|entry| entry.map(|entry| entry.file_name())).collect::<Result<_, _>>()?;
         names.sort_by_key(|name| name == "cluster");
         for name in names {
             fs::rename(staging_dir.join(&name), folder.join(&name))?;
@@ -151,13 +155,19 @@ impl StagedRestore {
         Ok(Some(text))
     }
 
-    /// Writes the settings of the backup, adapted to this machine. Never overwrites a file. Text that cannot be parsed is written
-    /// unchanged.
+    /// Writes the settings of the backup, adapted to this machine. Never overwrites a file. Text that cannot be parsed
+    /// is written unchanged.
     fn write_settings(&mut self, paths: &TargetPaths, text: &[u8]) -> Result<PathBuf, Failure> {
         self.create_dirs(paths.settings_file.parent().unwrap_or(&paths.root))?;
         let path = unused_path(&paths.settings_file);
-        let text = wk_config::relocate(text, &paths.config_overrides()).map_or_else(|| text.to_owned(), String::into_bytes);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(|err| io_failure(&path, &err))?;
+        let text =
+            wk_config::relocate(text, &paths.config_overrides()).map_or_else(|| text.to_owned(), String::into_bytes);
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)
+            .map_err(|err| io_failure(&path, &err))?;
         self.created_paths.push(path.clone());
         let written = file.write_all(&text).and_then(|()| file.sync_all()).and_then(|()| chown(&path, self.owner));
         written.map_err(|err| io_failure(&path, &err))?;
@@ -183,14 +193,16 @@ fn empty_or_alternate(folder: &Path) -> Result<PathBuf, Failure> {
     Ok(if is_empty_dir(folder)? { folder.to_owned() } else { unused_path(&folder.with_extension("restored")) })
 }
 
-/// User who gets the files if root runs the restore: the owner of the folder that contains the data, else the user of an installed node.
+/// User who gets the files if root runs the restore: the owner of the folder that contains the data, else the user of
+/// an installed node.
 fn choose_owner(data: &Path) -> Option<(u32, u32)> {
     if !rustix::process::geteuid().is_root() {
         return None;
     }
     let mut metadatas = [Some(data), data.parent()].into_iter().flatten().filter_map(|path| fs::metadata(path).ok());
     let non_root = metadatas.find(|metadata| metadata.uid() != 0);
-    let service_user = || nix::unistd::User::from_name(SERVICE_USER).ok().flatten().map(|user| (user.uid.as_raw(), user.gid.as_raw()));
+    let service_user =
+        || nix::unistd::User::from_name(SERVICE_USER).ok().flatten().map(|user| (user.uid.as_raw(), user.gid.as_raw()));
     non_root.map(|metadata| (metadata.uid(), metadata.gid())).or_else(service_user)
 }
 
@@ -222,8 +234,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [data, plugins] = ["data", "plugins"].map(|name| dir.path().join(name));
         let (root, plugin_data) = (dir.path().to_owned(), plugins.join("plugindata"));
-        let paths = TargetPaths { data: data.clone(), plugins: plugins.clone(), plugin_data, root, ..TargetPaths::default() };
-        let staged = StagedRestore::create(&paths, ["api/password", "cluster/data/CURRENT", "plugins/robot"].into_iter()).unwrap();
+        let paths =
+            TargetPaths { data: data.clone(), plugins: plugins.clone(), plugin_data, root, ..TargetPaths::default() };
+        let staged =
+            StagedRestore::create(&paths, ["api/password", "cluster/data/CURRENT", "plugins/robot"].into_iter())
+                .unwrap();
         assert_eq!(staged.target_dirs, [plugins, data]);
     }
 }

@@ -19,8 +19,8 @@ const RESTORED_SETTINGS_FILE: &str = "wukongim.restored.yaml";
 const CONTAINER_CONFIG_FILE: &str = "wukongim/wk.yaml";
 /// Folder that every new file system contains.
 const LOST_AND_FOUND: &str = "lost+found";
-/// Subfolders that may exist without `cluster`, because a restore moves them into place first, or a failed start left them. Without
-/// `cluster`, they do not count as the data of a node.
+/// Subfolders that may exist without `cluster`, because a restore moves them into place first, or a failed start left
+/// them. Without `cluster`, they do not count as the data of a node.
 const LEFTOVER_SUBDIRS: [&str; 3] = ["api", "plugin-host", "supervisor"];
 
 /// Folders of the node that receives the data.
@@ -47,11 +47,12 @@ pub(super) struct TargetPaths {
 }
 
 impl TargetPaths {
-    /// Reads the folders from the configuration in `config_file`. Without `config_file`, uses the defaults if `data` is given, and otherwise the
-    /// configuration of the installed package.
+    /// Reads the folders from the configuration in `config_file`. Without `config_file`, uses the defaults if `data` is
+    /// given, and otherwise the configuration of the installed package.
     pub(super) fn resolve(config_file: Option<&Path>, data: Option<&Path>, env: &Env) -> Result<Self, Failure> {
         let config_failure = |err: wk_config::ConfigError| Failure::new(Exit::BadConfig, err.to_string());
-        let is_container = env.get("WK_CONTAINER").is_some_and(|value| !value.is_empty()) && config_file.is_none() && data.is_none();
+        let is_container =
+            env.get("WK_CONTAINER").is_some_and(|value| !value.is_empty()) && config_file.is_none() && data.is_none();
         if is_container {
             return Self::for_container(env);
         }
@@ -76,8 +77,11 @@ impl TargetPaths {
             start_command += &format!(" --config {}", absolute(config_file)?);
         }
         let inputs = Inputs { env: env.clone(), flags: &flags, ..Inputs::default() };
-        let paths =
-            Self::from_config(&wk_config::load_file(config_file, false, &inputs).map_err(config_failure)?.config, env, start_command);
+        let paths = Self::from_config(
+            &wk_config::load_file(config_file, false, &inputs).map_err(config_failure)?.config,
+            env,
+            start_command,
+        );
         Ok(Self { has_no_config: config_file.is_none(), ..paths })
     }
 
@@ -114,25 +118,40 @@ impl TargetPaths {
     pub(super) fn start_command(&self, settings_file: Option<&Path>) -> String {
         // In a container the node reads this file by default.
         let config_arg = settings_file.filter(|file| self.has_no_config && !file.ends_with(CONTAINER_CONFIG_FILE));
-        config_arg.map_or_else(|| self.start_command.clone(), |file| format!("{} --config {}", self.start_command, file.display()))
+        config_arg.map_or_else(
+            || self.start_command.clone(),
+            |file| format!("{} --config {}", self.start_command, file.display()),
+        )
     }
 
     /// Configuration keys that name the folders of this node.
     pub(super) fn config_overrides(&self) -> Vec<(&'static str, &Path)> {
         let default = self.root.join("plugins");
-        let non_default =
-            [("plugin.dir", &self.plugins, default), ("plugin.sandboxDir", &self.plugin_data, self.plugins.join("plugindata"))];
-        let non_default =
-            non_default.into_iter().filter(|(_, folder, default)| *folder != default).map(|(key, folder, _)| (key, folder.as_path()));
+        let non_default = [
+            ("plugin.dir", &self.plugins, default),
+            ("plugin.sandboxDir", &self.plugin_data, self.plugins.join("plugindata")),
+        ];
+        let non_default = non_default
+            .into_iter()
+            .filter(|(_, folder, default)| *folder != default)
+            .map(|(key, folder, _)| (key, folder.as_path()));
         let raft_dir = self.raft.as_deref().map(|raft| ("storage.raftDir", raft));
-        [("rootDir", self.root.as_path()), ("dataDir", &self.data)].into_iter().chain(raft_dir).chain(non_default).collect()
+        [("rootDir", self.root.as_path()), ("dataDir", &self.data)]
+            .into_iter()
+            .chain(raft_dir)
+            .chain(non_default)
+            .collect()
     }
 
     /// Refuses folders that are not empty. Removes the leftovers of a killed restore.
     pub(super) fn ensure_empty(&self) -> Result<(), Failure> {
         let entries = list_names(&self.data)?;
-        let has_only_lock = |name: &String| list_names(&self.data.join(name)).is_ok_and(|names| names.iter().all(|name| name == "lock"));
-        let is_leftover = |name: &String| LEFTOVER_SUBDIRS.contains(&name.as_str()) || name == RESTORE_TEMP_DIR || has_only_lock(name);
+        let has_only_lock = |name: &String| {
+            list_names(&self.data.join(name)).is_ok_and(|names| names.iter().all(|name| name == "lock"))
+        };
+        let is_leftover = |name: &String| {
+            LEFTOVER_SUBDIRS.contains(&name.as_str()) || name == RESTORE_TEMP_DIR || has_only_lock(name)
+        };
         if entries.iter().any(|name| name == RESTORE_TEMP_DIR) && entries.iter().all(is_leftover) {
             for name in &entries {
                 fs::remove_dir_all(self.data.join(name)).map_err(|err| io_failure(&self.data, &err))?;
@@ -161,10 +180,14 @@ pub(super) fn is_empty_dir(folder: &Path) -> Result<bool, Failure> {
 
 /// Returns the first of `path`, `path-2`, `path-3` and so on that does not exist.
 pub(super) fn unused_path(path: &Path) -> PathBuf {
-    let (stem, extension) =
-        (path.file_stem().unwrap_or_default().to_string_lossy(), path.extension().map(|extension| extension.to_string_lossy()));
+    let (stem, extension) = (
+        path.file_stem().unwrap_or_default().to_string_lossy(),
+        path.extension().map(|extension| extension.to_string_lossy()),
+    );
     let numbered = |n: u32| {
-        path.with_file_name(extension.as_ref().map_or_else(|| format!("{stem}-{n}"), |extension| format!("{stem}-{n}.{extension}")))
+        path.with_file_name(
+            extension.as_ref().map_or_else(|| format!("{stem}-{n}"), |extension| format!("{stem}-{n}.{extension}")),
+        )
     };
     let mut candidates = std::iter::once(path.to_owned()).chain((2..).map(numbered));
     candidates.find(|path| fs::symlink_metadata(path).is_err()).unwrap_or_default()
@@ -183,6 +206,8 @@ fn ensure_dir_empty(folder: &Path) -> Result<(), Failure> {
     };
     Err(Failure::new(
         Exit::Usage,
-        format!("{display_path} is not empty, and a restore replaces nothing. This moves away what is there:\n  {advice}"),
+        format!(
+            "{display_path} is not empty, and a restore replaces nothing. This moves away what is there:\n  {advice}"
+        ),
     ))
 }

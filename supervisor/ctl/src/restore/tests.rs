@@ -34,7 +34,15 @@ fn target_paths(root: &Path) -> TargetPaths {
     let data = root.join("data");
     let (plugins, plugin_data) = (root.join("plugins"), root.join("plugins/plugindata"));
     let (settings_file, start_command) = (root.join("wukongim.restored.yaml"), "start".to_owned());
-    TargetPaths { data, plugins, plugin_data, root: root.to_owned(), settings_file, start_command, ..TargetPaths::default() }
+    TargetPaths {
+        data,
+        plugins,
+        plugin_data,
+        root: root.to_owned(),
+        settings_file,
+        start_command,
+        ..TargetPaths::default()
+    }
 }
 
 fn run_restore(file: &Path, increment: Option<&Path>, paths: &TargetPaths, salvage: bool) -> Result<Exit, Failure> {
@@ -53,7 +61,11 @@ fn list_files(folder: &Path) -> Vec<String> {
     let mut folders = vec![folder.to_owned()];
     while let Some(next) = folders.pop() {
         for path in fs::read_dir(next).into_iter().flatten().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() { folders.push(path) } else { found.push(path.strip_prefix(folder).unwrap().display().to_string()) }
+            if path.is_dir() {
+                folders.push(path)
+            } else {
+                found.push(path.strip_prefix(folder).unwrap().display().to_string())
+            }
         }
     }
     found.sort();
@@ -64,7 +76,12 @@ fn list_files(folder: &Path) -> Vec<String> {
 fn restores_files_to_their_target_folders() {
     let dir = tempfile::tempdir().unwrap();
     let (file, node) = (dir.path().join("node.tar"), dir.path().join("node"));
-    write_backup(&file, &["config/wukongim.yaml", "api/password", "plugins/robot", "plugins/plugindata/a", SST_FILE], BACKUP_TIME_MS, None);
+    write_backup(
+        &file,
+        &["config/wukongim.yaml", "api/password", "plugins/robot", "plugins/plugindata/a", SST_FILE],
+        BACKUP_TIME_MS,
+        None,
+    );
     let paths = target_paths(&node);
     // A disk that was just mounted contains this folder.
     fs::create_dir_all(paths.data.join("lost+found")).unwrap();
@@ -86,14 +103,18 @@ fn restores_files_to_their_target_folders() {
     };
     assert_eq!(RestoreMarker::read(&paths.data).unwrap(), Some(marker));
 
-    // Restore again: the existing data is refused, with a command that moves it away. Other files are put beside the existing ones.
+    // Restore again: the existing data is refused, with a command that moves it away. Other files are put beside the
+    // existing ones.
     let failure = run_restore(&file, None, &paths, false).unwrap_err();
     let line = format!("mv {} {}", paths.data.display(), node.join("data.old").display());
     assert!(failure.code == Exit::Usage.code() && failure.message.ends_with(&line), "{failure}");
     fs::rename(&paths.data, node.join("data.old")).unwrap();
     run_restore(&file, None, &paths, false).unwrap();
     let found = list_files(&node);
-    assert!(found.contains(&"plugins.restored/robot".to_owned()) && found.contains(&"wukongim.restored-2.yaml".to_owned()), "{found:?}");
+    assert!(
+        found.contains(&"plugins.restored/robot".to_owned()) && found.contains(&"wukongim.restored-2.yaml".to_owned()),
+        "{found:?}"
+    );
     assert_eq!(fs::read(node.join("plugins/robot")).unwrap(), format!("plugins/robot of {BACKUP_TIME_MS}").as_bytes());
 }
 
@@ -102,7 +123,13 @@ fn write_backup_with_config(path: &Path, config: &str, protections: &[&str]) {
     let protections = protections.iter().map(|setting| (*setting).to_owned()).collect();
     let files = [(CONFIG_ENTRY, config), (SST_FILE, "rows")];
     let list = files.iter().map(|(name, text)| FileEntry::new(*name, text.len().try_into().unwrap())).collect();
-    let manifest = Manifest { format: FORMAT_VERSION, created_at_ms: BACKUP_TIME_MS, protections, files: list, ..Manifest::default() };
+    let manifest = Manifest {
+        format: FORMAT_VERSION,
+        created_at_ms: BACKUP_TIME_MS,
+        protections,
+        files: list,
+        ..Manifest::default()
+    };
     let mut writer = Writer::new(fs::File::create(path).unwrap(), manifest).unwrap();
     files.iter().for_each(|(_, text)| writer.write_file(text.as_bytes()).unwrap());
     writer.finish().unwrap();
@@ -146,7 +173,10 @@ fn container_settings_go_to_its_config_file() {
     fs::create_dir(home.path().join("wukongim")).unwrap();
     fs::write(&container_config, "dataDir: /none/data\n").unwrap();
     let paths = TargetPaths::resolve(None, None, &env).unwrap();
-    assert_eq!((paths.data, paths.settings_file), ("/none/data".into(), home.path().join("wukongim/wukongim.restored.yaml")));
+    assert_eq!(
+        (paths.data, paths.settings_file),
+        ("/none/data".into(), home.path().join("wukongim/wukongim.restored.yaml"))
+    );
 }
 
 #[test]
@@ -162,9 +192,14 @@ fn failed_restore_cleans_up_and_can_be_retried() {
     let failure = run_restore(&truncated, None, &paths, false).unwrap_err();
     assert!(failure.code == Exit::Incomplete.code() && failure.message.contains("cut"), "{failure}");
     assert!(!node.exists());
-    let interrupted =
-        restore(BackupInputs::open(&file, None).unwrap(), &paths, RestoreOptions::default(), Output::Name, &AtomicBool::new(true))
-            .unwrap_err();
+    let interrupted = restore(
+        BackupInputs::open(&file, None).unwrap(),
+        &paths,
+        RestoreOptions::default(),
+        Output::Name,
+        &AtomicBool::new(true),
+    )
+    .unwrap_err();
     assert_eq!((interrupted.code, node.exists()), (Exit::Cancelled.code(), false));
 
     // Leftovers of a restore that was killed while it moved the files into place.
@@ -173,7 +208,10 @@ fn failed_restore_cleans_up_and_can_be_retried() {
         fs::write(node.join(name), "half").unwrap();
     }
     run_restore(&file, None, &paths, false).unwrap();
-    assert_eq!(list_files(&node), ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored", "plugins/robot"]);
+    assert_eq!(
+        list_files(&node),
+        ["data/api/password", "data/cluster/data/000007.sst", "data/cluster/restored", "plugins/robot"]
+    );
 }
 
 #[test]
@@ -224,9 +262,11 @@ fn increment_requires_its_own_base() {
 
     let node = dir.path().join("node");
     let paths = target_paths(&node);
-    for (file, increment, expected) in
-        [(&incremental, None, "full backup of"), (&other, Some(&incremental), "together"), (&full, Some(&other), "both")]
-    {
+    for (file, increment, expected) in [
+        (&incremental, None, "full backup of"),
+        (&other, Some(&incremental), "together"),
+        (&full, Some(&other), "both"),
+    ] {
         let failure = run_restore(file, increment.map(PathBuf::as_path), &paths, false).unwrap_err();
         assert!(failure.code == Exit::Usage.code() && failure.message.contains(expected), "{failure}");
     }
@@ -276,7 +316,8 @@ fn compressed_backup_error_suggests_unpack_command() {
     fs::write(&file, b"\x1f\x8b\x08\0").unwrap();
     let failure = BackupInputs::open(&file, None).unwrap_err();
     assert!(
-        failure.code == Exit::Usage.code() && failure.message.ends_with(&format!("zcat {} | wkctl restore -", file.display())),
+        failure.code == Exit::Usage.code()
+            && failure.message.ends_with(&format!("zcat {} | wkctl restore -", file.display())),
         "{failure}"
     );
 }
@@ -288,9 +329,15 @@ fn check_works_without_target_folder() {
     let manifest = write_backup(&file, &[SST_FILE], BACKUP_TIME_MS, None);
     let run_check = |path: &Path| check(BackupInputs::open(path, None)?, Output::Name, &AtomicBool::new(false));
     assert_eq!(run_check(&file).unwrap(), Exit::Success);
-    assert!(describe_backup("a", &manifest, Output::Table).starts_with("a is whole: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z"));
+    assert!(
+        describe_backup("a", &manifest, Output::Table)
+            .starts_with("a is whole: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z")
+    );
     fs::write(&other, "text").unwrap();
-    assert_eq!([&other, &dir.path().join("none")].map(|path| run_check(path).unwrap_err().code), [Exit::Usage.code(); 2]);
+    assert_eq!(
+        [&other, &dir.path().join("none")].map(|path| run_check(path).unwrap_err().code),
+        [Exit::Usage.code(); 2]
+    );
     fs::write(&other, &fs::read(&file).unwrap()[..2_000]).unwrap();
     assert_eq!(run_check(&other).unwrap_err().code, Exit::Incomplete.code());
 }
@@ -300,7 +347,8 @@ fn rejects_newer_features_and_clock_behind_backup() {
     let dir = tempfile::tempdir().unwrap();
     let paths = target_paths(dir.path());
     let check_with = |features, now_ms| {
-        let newest_ms = Manifest { created_at_ms: BACKUP_TIME_MS, features, version: "9.0.0".to_owned(), ..Manifest::default() };
+        let newest_ms =
+            Manifest { created_at_ms: BACKUP_TIME_MS, features, version: "9.0.0".to_owned(), ..Manifest::default() };
         check_preconditions(&newest_ms, &paths, 0, now_ms).map_err(|failure| failure.message)
     };
     assert_eq!(check_with(features::NEWEST, BACKUP_TIME_MS), Ok(()));

@@ -45,10 +45,9 @@ pub(super) fn run(units: &[String], log_query: &LogQuery) -> Result<Exit, Failur
     if !log_query.follow {
         return Ok(Exit::Success);
     }
-    for_each_line(
-        &mut journalctl(&["--follow", &cursor_arg]),
-        |line| if matches_level(line) { writeln!(io::stdout(), "{line}") } else { Ok(()) },
-    )
+    for_each_line(&mut journalctl(&["--follow", &cursor_arg]), |line| {
+        if matches_level(line) { writeln!(io::stdout(), "{line}") } else { Ok(()) }
+    })
 }
 
 /// Header of a line such as `May 01 08:00:00 wk-api[12]: TEXT`. `headers`: the last one of each process.
@@ -70,5 +69,9 @@ fn for_each_line(command: &mut Command, mut on_line: impl FnMut(&str) -> io::Res
 
 fn to_exit(status: io::Result<ExitStatus>) -> Result<Exit, Failure> {
     let status = status.map_err(|e| spawn_failure("journalctl", &e))?;
-    if status.success() { Ok(Exit::Success) } else { Err(Failure::new(Exit::Incomplete, format!("journalctl ended with {status}"))) }
+    if status.success() {
+        Ok(Exit::Success)
+    } else {
+        Err(Failure::new(Exit::Incomplete, format!("journalctl ended with {status}")))
+    }
 }

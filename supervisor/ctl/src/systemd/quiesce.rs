@@ -1,5 +1,5 @@
-//! Quiesces a node of separate systemd units: it accepts no new work and finishes the accepted work, as under the supervisor. systemd stops
-//! `wk-quiesce.service` before all daemons, and its stop command runs this.
+//! Quiesces a node of separate systemd units: it accepts no new work and finishes the accepted work, as under the
+//! supervisor. systemd stops `wk-quiesce.service` before all daemons, and its stop command runs this.
 
 use std::fs;
 use std::io::{self, Write};
@@ -16,15 +16,17 @@ use crate::failure::Failure;
 use crate::limits::QUIESCE_DEADLINE;
 use crate::quiesce::{self, InFlightCounts};
 
-/// Longest wait for the node table. The daemon that serves it answers at once, unless the machine is overloaded. Together with the
-/// following deadlines, this is less than the unit's `TimeoutStopSec=` of 30 s.
+/// Longest wait for the node table. The daemon that serves it answers at once, unless the machine is overloaded.
+/// Together with the following deadlines, this is less than the unit's `TimeoutStopSec=` of 30 s.
 const NODE_TABLE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Quiesces the nodes of this machine that run as separate units. Never makes a stop fail: a node that does not answer is skipped.
+/// Quiesces the nodes of this machine that run as separate units. Never makes a stop fail: a node that does not answer
+/// is skipped.
 pub(crate) async fn run(runtime_dir: Option<&Path>, env: &Env) -> Result<Exit, Failure> {
     for socket in node_sockets(runtime_dir, env) {
         let mut table = wk_rpc::table::watch(&socket, "wkctl", 0);
-        let first_table = tokio::time::timeout(NODE_TABLE_TIMEOUT, table.wait_for(|t| (t.epoch > 0).then(|| t.clone()))).await;
+        let first_table =
+            tokio::time::timeout(NODE_TABLE_TIMEOUT, table.wait_for(|t| (t.epoch > 0).then(|| t.clone()))).await;
         let Ok(table) = first_table else {
             writeln!(io::stdout(), "{}: no table, nothing was quiesced", socket.display())?;
             continue;
@@ -50,7 +52,8 @@ pub(crate) async fn run(runtime_dir: Option<&Path>, env: &Env) -> Result<Exit, F
 
 /// Connections to the live processes.
 fn lifecycle_channels(table: &Table) -> Vec<(InstanceName, Channel)> {
-    let live = table.instances().filter(|row| matches!(row.state, RowState::Ready | RowState::Degraded | RowState::Starting));
+    let live =
+        table.instances().filter(|row| matches!(row.state, RowState::Ready | RowState::Degraded | RowState::Starting));
     live.map(|row| (row.name, wk_rpc::dial_lazy(row.health_socket.clone()))).collect()
 }
 
@@ -58,7 +61,8 @@ fn lifecycle_channels(table: &Table) -> Vec<(InstanceName, Channel)> {
 pub(crate) fn node_sockets(runtime_dir: Option<&Path>, env: &Env) -> Vec<PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
     let bases = runtime_dir.map_or_else(|| runtime_bases(&Config::default(), env, uid), |dir| vec![dir.to_path_buf()]);
-    let subdirs = bases.iter().filter_map(|b| fs::read_dir(b).ok()).flat_map(|entries| entries.flatten().map(|e| e.path()));
+    let subdirs =
+        bases.iter().filter_map(|b| fs::read_dir(b).ok()).flat_map(|entries| entries.flatten().map(|e| e.path()));
     let candidates = bases.iter().cloned().chain(subdirs).map(|dir| dir.join(NODE_SOCKET));
     candidates.filter(|socket| socket.exists()).collect()
 }

@@ -13,11 +13,14 @@ use crate::names::{self, instance_of_unit as instance, unit_name};
 pub(crate) const PROPERTIES: [&str; 8] =
     ["Id", "ActiveState", "SubState", "Result", "MainPID", "NRestarts", "StatusText", "ActiveEnterTimestampMonotonic"];
 
-/// Known units: those in `list` (from `systemctl list-units` or `Wants=`), those of `configured` slots, and those of a default node.
+/// Known units: those in `list` (from `systemctl list-units` or `Wants=`), those of `configured` slots, and those of a
+/// default node.
 pub(crate) fn known_units(list: &str, configured: &[(Pool, u16)]) -> Vec<String> {
     let listed = list.split_whitespace().filter_map(instance);
     let default = Daemon::ALL.into_iter().map(|daemon| InstanceName { daemon, slot: 0 });
-    let slots = configured.iter().flat_map(|(pool, slots)| (0..*slots).map(|slot| InstanceName { daemon: Daemon::Worker(*pool), slot }));
+    let slots = configured
+        .iter()
+        .flat_map(|(pool, slots)| (0..*slots).map(|slot| InstanceName { daemon: Daemon::Worker(*pool), slot }));
     let all: BTreeSet<InstanceName> = listed.chain(default).chain(slots).collect();
     all.into_iter().map(unit_name).collect()
 }
@@ -29,8 +32,11 @@ pub(crate) fn select(names: &[String], known: &[String]) -> Result<Vec<String>, 
     }
     let mut found = Vec::new();
     for name in names {
-        let matching: Vec<String> =
-            known.iter().filter(|u| instance(u).is_some_and(|i| names::matches_instance(name, &i.to_string()))).cloned().collect();
+        let matching: Vec<String> = known
+            .iter()
+            .filter(|u| instance(u).is_some_and(|i| names::matches_instance(name, &i.to_string())))
+            .cloned()
+            .collect();
         if matching.is_empty() {
             return Err(Failure::new(
                 Exit::NotFound,
@@ -58,7 +64,9 @@ pub(crate) fn plan_scale(pool: Pool, slots: u16, known: &[String]) -> (Vec<Strin
 
 /// Parses the output of `systemctl show`: blocks of `Key=value`, one per unit. `now_us`: CLOCK_MONOTONIC, µs.
 pub(crate) fn parse_show_output(text: &str, now_us: u64) -> Vec<pb::InstanceStatus> {
-    text.split("\n\n").filter_map(|block| to_instance_status(&block.lines().filter_map(|l| l.split_once('=')).collect(), now_us)).collect()
+    text.split("\n\n")
+        .filter_map(|block| to_instance_status(&block.lines().filter_map(|l| l.split_once('=')).collect(), now_us))
+        .collect()
 }
 
 fn to_instance_status(properties: &BTreeMap<&str, &str>, now_us: u64) -> Option<pb::InstanceStatus> {
@@ -68,16 +76,24 @@ fn to_instance_status(properties: &BTreeMap<&str, &str>, now_us: u64) -> Option<
     let status_text = text("StatusText");
     let backoff_state = || (State::Backoff, format!("ended ({}), about to be started again", text("Result")));
     let (state, reason) = match (text("ActiveState"), text("SubState")) {
-        ("active" | "reloading", _) if status_text.starts_with("says that") => (State::Degraded, status_text.to_owned()),
+        ("active" | "reloading", _) if status_text.starts_with("says that") => {
+            (State::Degraded, status_text.to_owned())
+        }
         // The daemon that serves the node table names missing daemons in its status text.
-        ("active" | "reloading", _) => (State::Ready, if status_text == "ready" { String::new() } else { status_text.to_owned() }),
+        ("active" | "reloading", _) => {
+            (State::Ready, if status_text == "ready" { String::new() } else { status_text.to_owned() })
+        }
         ("activating", "auto-restart") => backoff_state(),
         // The backoff after repeated crashes is a stop command of the unit.
         ("deactivating", "stop-post") if text("Result") != "success" => backoff_state(),
         ("activating", _) if status_text.starts_with("waiting") => (State::Waiting, status_text.to_owned()),
-        ("activating", _) => (State::Starting, if status_text.is_empty() { "not ready yet".to_owned() } else { status_text.to_owned() }),
+        ("activating", _) => {
+            (State::Starting, if status_text.is_empty() { "not ready yet".to_owned() } else { status_text.to_owned() })
+        }
         ("deactivating", _) => (State::Draining, "stopping".to_owned()),
-        ("failed", _) => (State::Failed, format!("{}; systemd gave it up: systemctl status {}", text("Result"), text("Id"))),
+        ("failed", _) => {
+            (State::Failed, format!("{}; systemd gave it up: systemctl status {}", text("Result"), text("Id")))
+        }
         _ => (State::Down, "not running".to_owned()),
     };
     let pid = u32::try_from(number("MainPID")).unwrap_or(0);
@@ -134,15 +150,25 @@ mod tests {
 
     #[test]
     fn selects_units_by_name_and_rejects_unknown() {
-        let known =
-            known_units("wk-worker-push@1.service loaded active running x\nwk-boot.service loaded active running x\n", &[(Pool::User, 1)]);
+        let known = known_units(
+            "wk-worker-push@1.service loaded active running x\nwk-boot.service loaded active running x\n",
+            &[(Pool::User, 1)],
+        );
         assert_eq!(known.len(), 8);
-        assert_eq!(select(&strings(&["worker.push"]), &known).unwrap(), strings(&["wk-worker-push@0.service", "wk-worker-push@1.service"]));
+        assert_eq!(
+            select(&strings(&["worker.push"]), &known).unwrap(),
+            strings(&["wk-worker-push@0.service", "wk-worker-push@1.service"])
+        );
         assert_eq!(select(&strings(&["worker"]), &known).unwrap().len(), 4);
-        assert_eq!(select(&strings(&["worker.push@1", "worker.push@1"]), &known).unwrap(), strings(&["wk-worker-push@1.service"]));
-        for (name, expected) in
-            [("worker.user@5", "did you mean worker.user@0?"), ("nobody", "there are cluster"), ("gatewy", "did you mean gateway?")]
-        {
+        assert_eq!(
+            select(&strings(&["worker.push@1", "worker.push@1"]), &known).unwrap(),
+            strings(&["wk-worker-push@1.service"])
+        );
+        for (name, expected) in [
+            ("worker.user@5", "did you mean worker.user@0?"),
+            ("nobody", "there are cluster"),
+            ("gatewy", "did you mean gateway?"),
+        ] {
             let failure = select(&strings(&[name]), &known).unwrap_err();
             assert!(failure.code == 4 && failure.message.contains(expected), "{failure}");
         }
@@ -151,7 +177,12 @@ mod tests {
     #[test]
     fn known_units_include_configured_slots() {
         let known = known_units("Wants=wk-api.service wk-worker-user@1.service", &[(Pool::Channel, 2)]);
-        assert!(["wk-worker-user@1.service", "wk-worker-channel@1.service"].iter().all(|u| known.contains(&(*u).to_owned())), "{known:?}");
+        assert!(
+            ["wk-worker-user@1.service", "wk-worker-channel@1.service"]
+                .iter()
+                .all(|u| known.contains(&(*u).to_owned())),
+            "{known:?}"
+        );
         assert_eq!(known.len(), 9);
     }
 
@@ -161,7 +192,10 @@ mod tests {
         assert_eq!([pool_size(Pool::Push, &known), pool_size(Pool::User, &known)], [5, 1]);
         assert_eq!(
             plan_scale(Pool::Push, 2, &known),
-            (strings(&["wk-worker-push@0.service", "wk-worker-push@1.service"]), strings(&["wk-worker-push@4.service"]))
+            (
+                strings(&["wk-worker-push@0.service", "wk-worker-push@1.service"]),
+                strings(&["wk-worker-push@4.service"])
+            )
         );
     }
 
@@ -169,7 +203,8 @@ mod tests {
     fn maps_systemd_states_to_instance_states() {
         let block = |id: &str, active: &str, sub: &str, status: &str| {
             format!(
-                "Id={id}\nActiveState={active}\nSubState={sub}\nResult=signal\nMainPID=7\nNRestarts=2\nStatusText={status}\nActiveEnterTimestampMonotonic=1000000\n"
+                "Id={id}\nActiveState={active}\nSubState={sub}\nResult=signal\nMainPID=7\nNRestarts=2\n\
+                 StatusText={status}\nActiveEnterTimestampMonotonic=1000000\n"
             )
         };
         let text = [

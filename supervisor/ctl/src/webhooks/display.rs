@@ -18,9 +18,14 @@ const PLUGIN_PREFIX: &str = "plugin:";
 
 /// Values of an endpoint, for programs.
 pub(super) fn endpoint_json(endpoint: &pb::Endpoint) -> Value {
-    let replay = |replay: &pb::ReplayProgress| json!({ "from_ms": replay.from_ms, "at_ms": replay.at_ms, "messages": replay.messages });
-    // Scripts treat a webhook with an `error` as one that does not work. So the last error of a working endpoint is shown as a refusal.
-    let (error, refusal) = if endpoint.state() == EndpointState::Ok { ("", &*endpoint.error) } else { (&*endpoint.error, "") };
+    let replay = |replay: &pb::ReplayProgress| {
+        json!({ "from_ms": replay.from_ms, "at_ms": replay.at_ms,
+        "messages": replay.messages })
+    };
+    // Scripts treat a webhook with an `error` as one that does not work. So the last error of a working endpoint is
+    // shown as a refusal.
+    let (error, refusal) =
+        if endpoint.state() == EndpointState::Ok { ("", &*endpoint.error) } else { (&*endpoint.error, "") };
     json!({
         "name": endpoint.name,
         "url": endpoint.url,
@@ -52,7 +57,9 @@ fn state_label(endpoint: &pb::Endpoint) -> &'static str {
 /// State with its duration, such as `down 3h5m`.
 pub(super) fn state_with_duration(endpoint: &pb::Endpoint, now_ms: u64) -> String {
     match endpoint.state() {
-        EndpointState::Down if endpoint.since_ms > 0 => format!("down {}", format_duration(now_ms.saturating_sub(endpoint.since_ms))),
+        EndpointState::Down if endpoint.since_ms > 0 => {
+            format!("down {}", format_duration(now_ms.saturating_sub(endpoint.since_ms)))
+        }
         _ => state_label(endpoint).to_owned(),
     }
 }
@@ -69,7 +76,12 @@ pub(super) fn render_table(endpoints: &[pb::Endpoint], now_ms: u64, paint: Paint
             0 => backlog,
             oldest => format!("{backlog} ({})", format_duration(now_ms.saturating_sub(oldest))),
         };
-        table.add_row(vec![endpoint.name.clone(), state_with_duration(endpoint, now_ms), lag, endpoint.dead.to_string()]);
+        table.add_row(vec![
+            endpoint.name.clone(),
+            state_with_duration(endpoint, now_ms),
+            lag,
+            endpoint.dead.to_string(),
+        ]);
     }
     let colorize = |(line, endpoint): (&str, &pb::Endpoint)| match endpoint.state() {
         EndpointState::Down => line.replacen(" down ", &format!(" {} ", paint.error("down")), 1),
@@ -83,7 +95,8 @@ pub(super) fn render_table(endpoints: &[pb::Endpoint], now_ms: u64, paint: Paint
     std::iter::once(header.to_owned()).chain(lines).chain(advice).collect::<Vec<_>>().join("\n")
 }
 
-/// Number of waiting messages, such as `12`, with notices about users counted separately. Both can be waiting at the same time.
+/// Number of waiting messages, such as `12`, with notices about users counted separately. Both can be waiting at the
+/// same time.
 fn format_backlog(events: u64, notices: u64) -> String {
     match events.saturating_sub(notices) {
         messages if notices == 0 => messages.to_string(),
@@ -95,11 +108,15 @@ fn format_backlog(events: u64, notices: u64) -> String {
 /// Possible next steps for an operator.
 fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
     let (name, mut text) = (&endpoint.name, Vec::new());
-    let error_suffix = if endpoint.error.is_empty() { String::new() } else { format!(": {}", sanitize(&endpoint.error)) };
+    let error_suffix =
+        if endpoint.error.is_empty() { String::new() } else { format!(": {}", sanitize(&endpoint.error)) };
     match endpoint.state() {
         EndpointState::Down => {
-            let retention =
-                if endpoint.keep_for_ms > 0 { format!(" for {}", format_duration(endpoint.keep_for_ms)) } else { String::new() };
+            let retention = if endpoint.keep_for_ms > 0 {
+                format!(" for {}", format_duration(endpoint.keep_for_ms))
+            } else {
+                String::new()
+            };
             text.push(format!("\n{name} takes nothing{error_suffix}"));
             let hint = if endpoint.error.contains(" 410") { "" } else { "; you need not do anything here" };
             text.push(format!("  Messages wait{retention} and are sent in order when it is back{hint}."));
@@ -108,15 +125,24 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
         }
         EndpointState::Slow if !endpoint.error.is_empty() => {
             text.push(format!("\n{name} takes events, but not each of them{error_suffix}"));
-            text.push("  What it refuses is sent again, alone. If others succeed meanwhile, it becomes a dead letter.".to_owned());
+            text.push(
+                "  What it refuses is sent again, alone. If others succeed meanwhile, it becomes a dead letter."
+                    .to_owned(),
+            );
         }
         EndpointState::Slow => {
             text.push(format!("\n{name} is behind"));
-            text.push("  It gets the backlog, oldest first. If LAG grows, make it answer 200 before it does its work.".to_owned());
+            text.push(
+                "  It gets the backlog, oldest first. If LAG grows, make it answer 200 before it does its work."
+                    .to_owned(),
+            );
             text.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
         }
         _ if endpoint.refused > 0 => {
-            text.push(format!("\n{name} refused {} of its last {} requests{error_suffix}", endpoint.refused, endpoint.requests));
+            text.push(format!(
+                "\n{name} refused {} of its last {} requests{error_suffix}",
+                endpoint.refused, endpoint.requests
+            ));
             text.push("  They are sent again.".to_owned());
         }
         _ => {}
@@ -127,8 +153,11 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
         text.push(format!("  Send them again after a fix:        wkctl webhook retry-dead {name}"));
     }
     if let Some(replay) = &endpoint.replay {
-        let behind =
-            if replay.at_ms > 0 { format!(", {} behind", format_duration(now_ms.saturating_sub(replay.at_ms))) } else { String::new() };
+        let behind = if replay.at_ms > 0 {
+            format!(", {} behind", format_duration(now_ms.saturating_sub(replay.at_ms)))
+        } else {
+            String::new()
+        };
         text.push(format!(
             "\n{name} gets old messages again: {} since {}{behind}",
             pluralize(replay.messages, "message"),
@@ -185,7 +214,10 @@ pub(super) fn format_skip_result(name: &str, reply: &pb::SkipReply, now_ms: u64)
     let mut text = format!("{counts} were passed over; {name} gets what comes from now on");
     if messages > 0 {
         let age_minutes = now_ms.saturating_sub(reply.oldest_ms).div_ceil(60_000).max(1);
-        text.push_str(&format!("\nto send the skipped messages too: {} --from {age_minutes}m", suggested_command(name, "replay")));
+        text.push_str(&format!(
+            "\nto send the skipped messages too: {} --from {age_minutes}m",
+            suggested_command(name, "replay")
+        ));
     }
     if notices > 0 {
         text.push_str("\nnotices about users cannot be sent again");
@@ -195,16 +227,24 @@ pub(super) fn format_skip_result(name: &str, reply: &pb::SkipReply, now_ms: u64)
 
 pub(super) fn format_replay_result(name: &str, requested_ms: u64, reply: &pb::ReplayReply) -> String {
     let list_command = if name.starts_with(PLUGIN_PREFIX) { "wkctl plugins" } else { "wkctl webhooks" };
-    let retention_note = if requested_ms > 0 && reply.from_ms / 1_000 > requested_ms / 1_000 { "; older ones are not kept" } else { "" };
-    format!("{name} gets the messages since {} once more{retention_note}\nhow far it is: {list_command}", format_since(reply.from_ms))
+    let retention_note =
+        if requested_ms > 0 && reply.from_ms / 1_000 > requested_ms / 1_000 { "; older ones are not kept" } else { "" };
+    format!(
+        "{name} gets the messages since {} once more{retention_note}\nhow far it is: {list_command}",
+        format_since(reply.from_ms)
+    )
 }
 
 pub(super) fn format_retry_result(name: &str, total: &pb::RetryDeadReply) -> String {
     let error = sanitize(&total.error);
     let deleted_text = if total.gone > 0 { format!(", {} had been deleted", total.gone) } else { String::new() };
     match total {
-        total if total.down => format!("{} taken, then {name} took nothing more: {error}; the others are kept", total.taken),
-        total if total.refused > 0 => format!("{} taken{deleted_text}, {} refused again: {error}", total.taken, total.refused),
+        total if total.down => {
+            format!("{} taken, then {name} took nothing more: {error}; the others are kept", total.taken)
+        }
+        total if total.refused > 0 => {
+            format!("{} taken{deleted_text}, {} refused again: {error}", total.taken, total.refused)
+        }
         total if total.taken + total.gone == 0 => format!("{name} has no dead letters"),
         total => format!("{} taken{deleted_text}; none is left", total.taken),
     }
@@ -224,7 +264,10 @@ pub(super) fn dead_letter_json(dead_letter: &cluster::DeadLetter) -> Value {
     let (name, content) = match &dead_letter.what {
         Some(What::Message(position)) => {
             let channel = position.channel.clone().unwrap_or_default();
-            ("message", json!({ "channel_id": channel.id, "channel_type": channel.r#type, "message_seq": position.seq }))
+            (
+                "message",
+                json!({ "channel_id": channel.id, "channel_type": channel.r#type, "message_seq": position.seq }),
+            )
         }
         Some(What::Body(body)) => ("body", json!(String::from_utf8_lossy(body))),
         Some(What::Passed(skipped_range)) => {
@@ -253,13 +296,23 @@ pub(super) fn dead_letter_row(dead_letter: &cluster::DeadLetter) -> Vec<String> 
             describe_notice(body).map_or_else(|| truncate_body(&String::from_utf8_lossy(body)), |text| sanitize(&text))
         }
         Some(What::Passed(skipped_range)) => {
-            let number = if skipped_range.messages > 0 { pluralize(skipped_range.messages, "message") } else { "messages".to_owned() };
+            let number = if skipped_range.messages > 0 {
+                pluralize(skipped_range.messages, "message")
+            } else {
+                "messages".to_owned()
+            };
             format!("{number} up to {}", format_time(skipped_range.until_ms))
         }
         None => String::new(),
     };
     let time = format_time(dead_letter.key.as_ref().map_or(0, |key| key.time_ms));
-    vec![time, sanitize(&dead_letter.event), description, dead_letter.attempts.to_string(), sanitize(&dead_letter.reason)]
+    vec![
+        time,
+        sanitize(&dead_letter.event),
+        description,
+        dead_letter.attempts.to_string(),
+        sanitize(&dead_letter.reason),
+    ]
 }
 
 fn truncate_body(text: &str) -> String {
@@ -285,11 +338,15 @@ fn describe_notice(body: &[u8]) -> Option<String> {
         format!("{uid} {} ({device})", if *online == "1" { "came" } else { "went" })
     } else {
         let (channel, kind) = (first["channel_id"].as_str()?, first["channel_type"].as_u64()?);
-        let message =
-            first["message_seq"].as_u64().filter(|seq| *seq > 0).map_or_else(|| "a message".to_owned(), |seq| format!("message {seq}"));
+        let message = first["message_seq"]
+            .as_u64()
+            .filter(|seq| *seq > 0)
+            .map_or_else(|| "a message".to_owned(), |seq| format!("message {seq}"));
         let offline_users = first["to_uids"].as_array().map(Vec::len).filter(|count| *count > 0);
-        let offline_users =
-            offline_users.map_or_else(|| "users".to_owned(), |offline_users| pluralize(u64::try_from(offline_users).unwrap_or(0), "user"));
+        let offline_users = offline_users.map_or_else(
+            || "users".to_owned(),
+            |offline_users| pluralize(u64::try_from(offline_users).unwrap_or(0), "user"),
+        );
         format!("{message} of channel {channel} (type {kind}), for {offline_users} not there")
     };
     Some(if others == 0 { text } else { format!("{text}, and {others} more") })
@@ -337,12 +394,17 @@ mod tests {
         assert_eq!(lines[0].split_whitespace().collect::<Vec<_>>(), ["ENDPOINT", "STATE", "LAG", "DEAD"]);
         assert!(lines[1].starts_with("default   ok"), "{text}");
         assert!(lines[2].starts_with("crm       down 3h0m  12345 (2h0m)"), "{text}");
-        for expected in
-            ["crm takes nothing: backend answered 503 [2J", "wait for 7d0h", "webhook test crm", "webhook skip crm", "webhook dead crm"]
-        {
+        for expected in [
+            "crm takes nothing: backend answered 503 [2J",
+            "wait for 7d0h",
+            "webhook test crm",
+            "webhook skip crm",
+            "webhook dead crm",
+        ] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
-        let half_refused = pb::Endpoint { requests: 10, refused: 5, error: "backend answered 500".into(), ..healthy.clone() };
+        let half_refused =
+            pb::Endpoint { requests: 10, refused: 5, error: "backend answered 500".into(), ..healthy.clone() };
         let text = render_table(&[half_refused], NOW_MS, Paint::default());
         assert!(text.contains("default refused 5 of its last 10 requests: backend answered 500"), "{text}");
         let both = pb::Endpoint {
@@ -370,27 +432,41 @@ mod tests {
     fn json_schema_is_stable() {
         let golden = json!({
             "name": "crm", "url": "http://crm/hook", "events": [], "state": "down", "since_ms": NOW_MS - 3 * HOUR_MS,
-            "error": "backend answered 503\u{1b}[2J", "waiting": 12345, "notices": 0, "requests": 0, "refused": 0, "refusal": "",
+            "error": "backend answered 503\u{1b}[2J", "waiting": 12345, "notices": 0, "requests": 0, "refused": 0,
+                "refusal": "",
             "oldest_ms": NOW_MS - 2 * HOUR_MS, "keep_for_ms": 168 * HOUR_MS, "dead": 2, "replay": null,
         });
         assert_eq!(endpoint_json(&down_endpoint()), golden);
         let key = Some(cluster::DeadKey { endpoint: "crm".into(), time_ms: 1, number: 2 });
         let channel = Some(cluster::ChannelRef { id: "g1".into(), r#type: 2 });
         let content = Some(What::Message(cluster::Position { channel, seq: 7 }));
-        let dead_letter =
-            cluster::DeadLetter { key, event: "msg.notify".into(), reason: "no".into(), attempts: 5, given_up_ms: 3, what: content };
+        let dead_letter = cluster::DeadLetter {
+            key,
+            event: "msg.notify".into(),
+            reason: "no".into(),
+            attempts: 5,
+            given_up_ms: 3,
+            what: content,
+        };
         let golden = json!({
             "time_ms": 1, "number": 2, "event": "msg.notify", "reason": "no", "attempts": 5, "given_up_ms": 3,
             "message": { "channel_id": "g1", "channel_type": 2, "message_seq": 7 },
         });
         assert_eq!(dead_letter_json(&dead_letter), golden);
-        assert!(dead_letter_table("plugin:wk.x", vec![dead_letter_row(&dead_letter)]).contains("wkctl plugin retry-dead wk.x"));
+        assert!(
+            dead_letter_table("plugin:wk.x", vec![dead_letter_row(&dead_letter)])
+                .contains("wkctl plugin retry-dead wk.x")
+        );
         let text = dead_letter_table("crm", vec![dead_letter_row(&dead_letter)]);
-        assert!(text.contains("1970-01-01 00:00:00Z  msg.notify  message 7 of channel g1 (type 2)  5         no"), "{text}");
+        assert!(
+            text.contains("1970-01-01 00:00:00Z  msg.notify  message 7 of channel g1 (type 2)  5         no"),
+            "{text}"
+        );
         let body = cluster::DeadLetter { what: Some(What::Body("ä".repeat(99).into_bytes())), ..dead_letter };
         assert_eq!(dead_letter_row(&body)[2].chars().count(), BODY_CHARS_MAX + 1);
-        let describe =
-            |text: &str| dead_letter_row(&cluster::DeadLetter { what: Some(What::Body(text.into())), ..body.clone() })[2].clone();
+        let describe = |text: &str| {
+            dead_letter_row(&cluster::DeadLetter { what: Some(What::Body(text.into())), ..body.clone() })[2].clone()
+        };
         let offline = r#"{"message_seq":8,"channel_id":"g1","channel_type":2,"to_uids":["ann","ben"]}"#;
         assert_eq!(describe(offline), "message 8 of channel g1 (type 2), for 2 users not there");
         assert_eq!(
@@ -402,16 +478,30 @@ mod tests {
 
     #[test]
     fn formats_command_results() {
-        let totals = |taken, refused, down| pb::RetryDeadReply { taken, refused, down, error: "no".into(), ..Default::default() };
+        let totals = |taken, refused, down| pb::RetryDeadReply {
+            taken,
+            refused,
+            down,
+            error: "no".into(),
+            ..Default::default()
+        };
         assert_eq!(format_retry_result("crm", &totals(3, 0, false)), "3 taken; none is left");
         assert_eq!(format_retry_result("crm", &totals(3, 1, false)), "3 taken, 1 refused again: no");
         assert!(format_retry_result("crm", &totals(3, 0, true)).contains("took nothing more: no"));
-        let skip = |waiting, notices| format_skip_result("crm", &pb::SkipReply { waiting, notices, oldest_ms: NOW_MS - HOUR_MS }, NOW_MS);
+        let skip = |waiting, notices| {
+            format_skip_result("crm", &pb::SkipReply { waiting, notices, oldest_ms: NOW_MS - HOUR_MS }, NOW_MS)
+        };
         assert!(skip(1, 0).ends_with("wkctl webhook replay crm --from 60m"));
         let both = skip(10, 5);
-        assert!(both.starts_with("5 messages and 5 notices were") && both.ends_with("notices about users cannot be sent again"), "{both}");
+        assert!(
+            both.starts_with("5 messages and 5 notices were")
+                && both.ends_with("notices about users cannot be sent again"),
+            "{both}"
+        );
         assert!(!skip(5, 5).contains("replay"), "they are in no journal");
-        assert!(format_replay_result("crm", 5_000, &pb::ReplayReply { from_ms: 9_000 }).contains("older ones are not kept"));
+        assert!(
+            format_replay_result("crm", 5_000, &pb::ReplayReply { from_ms: 9_000 }).contains("older ones are not kept")
+        );
         let refused = pb::TestReply { error: "backend answered 401".into(), took_ms: 12, ..Default::default() };
         assert_eq!(format_test_result("crm", &refused), "crm did not take it (12ms): backend answered 401");
     }

@@ -1,12 +1,13 @@
-//! Finds the control group that systemd has delegated to the supervisor, and the child group (*leaf*) in which the supervisor runs.
+//! Finds the control group that systemd has delegated to the supervisor, and the child group (*leaf*) in which the
+//! supervisor runs.
 //!
-//! A group that passes controllers to its children cannot contain processes (kernel rule "no internal processes"). Since systemd 254 the
-//! supervisor is started in a leaf (`DelegateSubgroup=`). Older versions start it in the delegated group itself. It then moves into a leaf
-//! and enables the controllers.
-//! The next supervisor is again started in the delegated group, also after a crash. systemd 252 does not disable the controllers first, so
-//! the kernel would refuse that start (EBUSY, 219/CGROUP). Therefore `wksupervisor reap` disables them ([`disable_controllers`]). It runs in
-//! `.control`, after the end of one supervisor and before the start of the next. Daemons that are still running lose their limits, until
-//! the next supervisor sets them again.
+//! A group that passes controllers to its children cannot contain processes (kernel rule "no internal processes").
+//! Since systemd 254 the supervisor is started in a leaf (`DelegateSubgroup=`). Older versions start it in the
+//! delegated group itself. It then moves into a leaf and enables the controllers.
+//! The next supervisor is again started in the delegated group, also after a crash. systemd 252 does not disable the
+//! controllers first, so the kernel would refuse that start (EBUSY, 219/CGROUP). Therefore `wksupervisor reap` disables
+//! them ([`disable_controllers`]). It runs in `.control`, after the end of one supervisor and before the start of the
+//! next. Daemons that are still running lose their limits, until the next supervisor sets them again.
 
 use std::fs;
 use std::io;
@@ -16,12 +17,13 @@ use procfs::process::Process;
 
 /// Leaf into which systemd puts the supervisor (`DelegateSubgroup=`).
 const SYSTEMD_LEAF: &str = "supervisor";
-/// Leaf into which the supervisor moves itself. Its name differs from [`SYSTEMD_LEAF`], so that [`disable_controllers`] can see whether the controllers
-/// would block the next start.
+/// Leaf into which the supervisor moves itself. Its name differs from [`SYSTEMD_LEAF`], so that [`disable_controllers`]
+/// can see whether the controllers would block the next start.
 const SELF_CREATED_LEAF: &str = "supervisor-moved";
 /// Group of `ExecStopPost=` in a delegated unit. Source: systemd, `exec_params_get_cgroup_path`.
 const CONTROL_LEAF: &str = ".control";
-/// Attributes with which systemd marks delegated groups. Source: systemd.resource-control(5) and its sources, `cg_set_xattr`.
+/// Attributes with which systemd marks delegated groups. Source: systemd.resource-control(5) and its sources,
+/// `cg_set_xattr`.
 const DELEGATE_XATTRS: [&str; 2] = ["user.delegate", "trusted.delegate"];
 /// Attempts to move all processes out of the delegated group. A new child can appear during an attempt.
 const MOVE_ATTEMPTS_MAX: usize = 8;
@@ -32,8 +34,8 @@ pub(super) fn delegated_group() -> Result<PathBuf, String> {
     candidates(&current).into_iter().find(|dir| is_delegated(dir)).ok_or_else(|| "not delegated".into())
 }
 
-/// Moves the processes out of the delegated group if the supervisor runs directly in it, so that the group can enable controllers for its
-/// children.
+/// Moves the processes out of the delegated group if the supervisor runs directly in it, so that the group can enable
+/// controllers for its children.
 ///
 /// # Errors
 /// The kernel refuses to create the leaf, or a process stays in the group.
@@ -90,7 +92,9 @@ fn candidates(current: &Path) -> Vec<PathBuf> {
 
 fn is_delegated(dir: &Path) -> bool {
     let mut value = [0u8; 8];
-    DELEGATE_XATTRS.iter().any(|name| rustix::fs::getxattr(dir, *name, &mut value).is_ok_and(|length| value.get(..length) == Some(b"1")))
+    DELEGATE_XATTRS
+        .iter()
+        .any(|name| rustix::fs::getxattr(dir, *name, &mut value).is_ok_and(|length| value.get(..length) == Some(b"1")))
 }
 
 /// Folder of this process's control group. `None` without version 2.

@@ -1,7 +1,9 @@
-//! Combines the events of a crash loop, so that repeated ones are counted and not written. It does no I/O, and the caller passes the time.
+//! Combines the events of a crash loop, so that repeated ones are counted and not written. It does no I/O, and the
+//! caller passes the time.
 //!
-//! The first crashes with the same cause are written in full, with all events between them. After that, one crash a minute is written, with
-//! the number of the others. A state is written only when the instance has stayed in it for a while.
+//! The first crashes with the same cause are written in full, with all events between them. After that, one crash a
+//! minute is written, with the number of the others. A state is written only when the instance has stayed in it for a
+//! while.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,7 +12,8 @@ use wk_proto::supervisor::v1 as pb;
 
 use crate::resource_limits::CRASH_LOOP_COUNT;
 
-/// Crashes that are further apart than this do not count as a loop. This is longer than the longest restart delay and a start together.
+/// Crashes that are further apart than this do not count as a loop. This is longer than the longest restart delay and a
+/// start together.
 const CRASH_GAP_MAX: Duration = Duration::from_secs(120);
 /// Interval between two written crashes of a loop.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
@@ -28,8 +31,8 @@ enum LoopPhase {
 }
 
 impl LoopPhase {
-    /// `same_cause`: the event has the same cause as the crashes. In that case, the states in which the supervisor ends the process also belong
-    /// to the loop.
+    /// `same_cause`: the event has the same cause as the crashes. In that case, the states in which the supervisor ends
+    /// the process also belong to the loop.
     fn from_state(state: &str, same_cause: bool) -> Self {
         match state {
             "backoff" => Self::Crash,
@@ -91,7 +94,8 @@ impl CrashSeries {
         let others = std::mem::take(&mut self.suppressed).saturating_sub(1);
         let since = now.saturating_duration_since(self.reported_at).as_secs();
         self.reported_at = now;
-        let text = if others == 0 { event.text } else { format!("{} ({others} more like it in {since} s)", event.text) };
+        let text =
+            if others == 0 { event.text } else { format!("{} ({others} more like it in {since} s)", event.text) };
         Some(pb::Event { text, ..event })
     }
 
@@ -118,7 +122,9 @@ impl Coalescer {
             return vec![event];
         }
         self.0.retain(|_, s| {
-            s.crash.is_some() || s.pending_state.is_some() || now.saturating_duration_since(s.last_crash_at) < CRASH_GAP_MAX
+            s.crash.is_some()
+                || s.pending_state.is_some()
+                || now.saturating_duration_since(s.last_crash_at) < CRASH_GAP_MAX
         });
         let Some(series) = self.0.get_mut(&event.instance) else {
             if event.to == "backoff" {

@@ -1,8 +1,9 @@
-//! Writes events to the systemd journal as native entries, with fields to filter by. Each kind has a message id, which the catalog
-//! (`systemd/wukongim.catalog`) explains with `journalctl -x`. Source: systemd.io, "Native Journal Protocol".
+//! Writes events to the systemd journal as native entries, with fields to filter by. Each kind has a message id, which
+//! the catalog (`systemd/wukongim.catalog`) explains with `journalctl -x`. Source: systemd.io, "Native Journal
+//! Protocol".
 //!
-//! Each event is one datagram. A separate thread sends it, so nothing else waits for the journal. Entries that cannot be sent are counted.
-//! The event file still has them.
+//! Each event is one datagram. A separate thread sends it, so nothing else waits for the journal. Entries that cannot
+//! be sent are counted. The event file still has them.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -27,8 +28,9 @@ const STATE_MESSAGE_ID: &str = "56d289f2546c4440b6c2721749e1020b";
 /// Longest text. A longer one is cut, so that an entry fits into a datagram. Unit: bytes.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
-/// Message id and priority of an entry. The ids must never change, because catalogs and filters use them. Priorities are those of syslog.
-/// 3: an operator must act; 4: a problem that is being handled; 5: result of a command; 6: normal life cycle.
+/// Message id and priority of an entry. The ids must never change, because catalogs and filters use them. Priorities
+/// are those of syslog. 3: an operator must act; 4: a problem that is being handled; 5: result of a command; 6: normal
+/// life cycle.
 fn id_and_priority(event: &pb::Event) -> (&'static str, u8) {
     match (event.kind.as_str(), event.to.as_str()) {
         // The process ended by itself and will be restarted.
@@ -53,7 +55,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens the connection. `setting` is `supervisor.journal`: `auto` (if started by systemd), `off`, or the path of a socket.
+    /// Opens the connection. `setting` is `supervisor.journal`: `auto` (if started by systemd), `off`, or the path of a
+    /// socket.
     ///
     /// # Errors
     /// No descriptor is free.
@@ -89,10 +92,11 @@ fn stdout_stream_id() -> Option<String> {
     Some(format!("{}:{}", stat.st_dev, stat.st_ino))
 }
 
-/// Whether systemd started this process directly. Shells and other programs in a unit inherit the variables of systemd too. Only
-/// `SYSTEMD_EXEC_PID` and `JOURNAL_STREAM` show for which process they were set.
+/// Whether systemd started this process directly. Shells and other programs in a unit inherit the variables of systemd
+/// too. Only `SYSTEMD_EXEC_PID` and `JOURNAL_STREAM` show for which process they were set.
 fn is_started_by_systemd(env: &Env, output: Option<&str>) -> bool {
-    let main_process = env.get("INVOCATION_ID").is_some() && env.get("SYSTEMD_EXEC_PID") == Some(&std::process::id().to_string());
+    let main_process =
+        env.get("INVOCATION_ID").is_some() && env.get("SYSTEMD_EXEC_PID") == Some(&std::process::id().to_string());
     main_process || output.is_some_and(|output| env.get("JOURNAL_STREAM") == Some(output))
 }
 
@@ -210,13 +214,25 @@ mod tests {
 
     #[test]
     fn priority_follows_severity() {
-        let priority = |kind, to, cause: &str| id_and_priority(&pb::Event { cause: cause.into(), ..event(kind, to, "") }).1;
+        let priority =
+            |kind, to, cause: &str| id_and_priority(&pb::Event { cause: cause.into(), ..event(kind, to, "") }).1;
         assert_eq!(
-            (priority("state", "failed", "exit"), priority("state", "backoff", "oom"), priority("crash-loop", "", "exit")),
+            (
+                priority("state", "failed", "exit"),
+                priority("state", "backoff", "oom"),
+                priority("crash-loop", "", "exit")
+            ),
             (3, 3, 3)
         );
         assert_eq!(priority("state", "backoff", "exit"), 4);
-        assert_eq!((priority("denied", "", "denied"), priority("operation", "", "stop"), priority("state", "ready", "serving")), (4, 5, 6));
+        assert_eq!(
+            (
+                priority("denied", "", "denied"),
+                priority("operation", "", "stop"),
+                priority("state", "ready", "serving")
+            ),
+            (4, 5, 6)
+        );
     }
 
     /// The catalog explains each message id, and no others.
@@ -238,7 +254,10 @@ mod tests {
         let env = |pairs: &[(&str, &str)]| Env::from_pairs(pairs.iter().copied());
         assert!(is_started_by_systemd(&env(&[("INVOCATION_ID", "1"), ("SYSTEMD_EXEC_PID", &own_pid)]), None));
         assert!(is_started_by_systemd(&env(&[("JOURNAL_STREAM", "8:1")]), Some("8:1")));
-        assert!(!is_started_by_systemd(&env(&[("INVOCATION_ID", "1"), ("SYSTEMD_EXEC_PID", "1"), ("JOURNAL_STREAM", "8:1")]), Some("8:2")));
+        assert!(!is_started_by_systemd(
+            &env(&[("INVOCATION_ID", "1"), ("SYSTEMD_EXEC_PID", "1"), ("JOURNAL_STREAM", "8:1")]),
+            Some("8:2")
+        ));
         assert!(!is_started_by_systemd(&env(&[]), None));
     }
 
@@ -247,7 +266,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let counters = Arc::new(Counters::default());
-        let journal = Journal::open(path.to_str().unwrap(), &Env::from_pairs([("", "")]), counters.clone()).unwrap().unwrap();
+        let journal =
+            Journal::open(path.to_str().unwrap(), &Env::from_pairs([("", "")]), counters.clone()).unwrap().unwrap();
         let numbered = |seq: u64| Arc::new(pb::Event { seq, ..event("state", "ready", "") });
         journal.write(numbered(1));
         journal.out.flush();

@@ -1,8 +1,10 @@
-//! Restores logs that were removed or moved away, by hand or by logrotate, so that new lines are soon in the usual place again.
+//! Restores logs that were removed or moved away, by hand or by logrotate, so that new lines are soon in the usual
+//! place again.
 //!
-//! A daemon keeps its log open, so it goes on writing to the old file. Its sandbox does not let it open another one (`engine/sandbox.rs`).
-//! Therefore the supervisor opens the new file and sends its descriptor to the daemon's `log` socket. The daemon then uses it as its
-//! standard output and error. Moved logs are detected with inotify or, if that is not available, by the regular check of log sizes.
+//! A daemon keeps its log open, so it goes on writing to the old file. Its sandbox does not let it open another one
+//! (`engine/sandbox.rs`). Therefore the supervisor opens the new file and sends its descriptor to the daemon's `log`
+//! socket. The daemon then uses it as its standard output and error. Moved logs are detected with inotify or, if that
+//! is not available, by the regular check of log sizes.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, IoSlice};
@@ -13,13 +15,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
-use rustix::net::{AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
+use rustix::net::{
+    AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags, SocketType,
+};
 
 use crate::config::Config;
 use crate::engine::Snapshot;
 use crate::engine::sys;
 
-/// Wait this long after a change, because usually all logs are moved together, and logrotate creates the new files itself.
+/// Wait this long after a change, because usually all logs are moved together, and logrotate creates the new files
+/// itself.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(200);
 
 /// A log and the process that writes to it.
@@ -55,7 +60,8 @@ impl FolderWatcher {
     /// Watches a folder. If the kernel does not support this, changes are never reported.
     pub(super) fn watch(path: &Path) -> Self {
         let inotify_fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
-        let inotify_fd = inotify_fd.inspect_err(|err| tracing::info!(%err, "logs that are moved away are noticed later")).ok();
+        let inotify_fd =
+            inotify_fd.inspect_err(|err| tracing::info!(%err, "logs that are moved away are noticed later")).ok();
         let watcher = Self { path: path.to_path_buf(), inotify_fd };
         watcher.rewatch();
         watcher
@@ -63,7 +69,11 @@ impl FolderWatcher {
 
     /// Watches the folder again, because it may have been replaced by another of the same name.
     pub(super) fn rewatch(&self) {
-        let flags = WatchFlags::DELETE | WatchFlags::MOVED_FROM | WatchFlags::DELETE_SELF | WatchFlags::MOVE_SELF | WatchFlags::ONLYDIR;
+        let flags = WatchFlags::DELETE
+            | WatchFlags::MOVED_FROM
+            | WatchFlags::DELETE_SELF
+            | WatchFlags::MOVE_SELF
+            | WatchFlags::ONLYDIR;
         if let Some(inotify_fd) = &self.inotify_fd
             && let Err(err) = inotify::add_watch(inotify_fd, &self.path, flags)
         {
@@ -87,7 +97,8 @@ impl FolderWatcher {
     }
 }
 
-/// Whether a writer writes to another file than the one at the path of its log. False for a process that has just ended.
+/// Whether a writer writes to another file than the one at the path of its log. False for a process that has just
+/// ended.
 pub(super) fn is_log_moved(writer: &LogWriter) -> bool {
     // This path leads to the open file, even if it has been deleted.
     let Ok(open_file) = fs::metadata(format!("/proc/{}/fd/2", writer.pid)) else { return false };
@@ -113,10 +124,21 @@ pub(super) fn recreate_log(writer: &LogWriter) -> io::Result<()> {
 
 /// Sends the log to a daemon. Never waits: if the daemon does not read, the next check tries again.
 fn send_log_fd(log: &File, socket: &Path) -> io::Result<()> {
-    let sender = rustix::net::socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
+    let sender = rustix::net::socket_with(
+        AddressFamily::UNIX,
+        SocketType::DGRAM,
+        SocketFlags::CLOEXEC | SocketFlags::NONBLOCK,
+        None,
+    )?;
     let (mut space, fds) = ([MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))], [log.as_fd()]);
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&fds));
-    rustix::net::sendmsg_addr(&sender, &SocketAddrUnix::new(socket)?, &[IoSlice::new(b"log")], &mut control, SendFlags::NOSIGNAL)?;
+    rustix::net::sendmsg_addr(
+        &sender,
+        &SocketAddrUnix::new(socket)?,
+        &[IoSlice::new(b"log")],
+        &mut control,
+        SendFlags::NOSIGNAL,
+    )?;
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! Limits the size of logs while daemons write to them. A log over the limit is renamed to `<name>.log.1`, and its writer gets a new file
-//! ([`super::recreate`]). Until the writer has switched, it writes to the old file, so no line is lost.
+//! Limits the size of logs while daemons write to them. A log over the limit is renamed to `<name>.log.1`, and its
+//! writer gets a new file ([`super::recreate`]). Until the writer has switched, it writes to the old file, so no line
+//! is lost.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -36,7 +37,8 @@ pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, wri
             if let Err(err) = run_blocking(move || recreate_log(&owned)).await
                 && lost.insert((writer.path.clone(), writer.pid))
             {
-                tracing::warn!(%err, path = %writer.path.display(), "log was moved away, its new lines are lost until the next start of its daemon");
+                tracing::warn!(%err, path = %writer.path.display(),
+                    "log was moved away, its new lines are lost until the next start of its daemon");
             }
         }
         watcher.rewatch();
@@ -48,7 +50,9 @@ pub async fn maintain(dir: PathBuf, bytes_max: u64, counters: Arc<Counters>, wri
                     failed.remove(&path);
                 }
                 // Warn only once, because the warning itself is written to a log.
-                Err(err) if failed.insert(path.clone()) => tracing::warn!(%err, path = %path.display(), "log not rotated"),
+                Err(err) if failed.insert(path.clone()) => {
+                    tracing::warn!(%err, path = %path.display(), "log not rotated")
+                }
                 Err(_) => {}
             }
         }
@@ -62,12 +66,17 @@ fn oversized_logs(dir: &Path, bytes_max: u64) -> Vec<PathBuf> {
         name.is_some_and(|name| name == "supervisor" || name.parse::<InstanceName>().is_ok())
     };
     let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
-    paths.filter(is_node_log).filter(|path| fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() > bytes_max)).collect()
+    paths
+        .filter(is_node_log)
+        .filter(|path| fs::metadata(path).is_ok_and(|m| m.is_file() && m.len() > bytes_max))
+        .collect()
 }
 
-/// Moves the last `bytes_max` bytes of a log to `<name>.log.1` and replaces an older one. `writer`: the process that writes to the log, if any.
+/// Moves the last `bytes_max` bytes of a log to `<name>.log.1` and replaces an older one. `writer`: the process that
+/// writes to the log, if any.
 fn rotate(path: &Path, bytes_max: u64, writer: Option<&LogWriter>) -> io::Result<()> {
-    let with_suffix = |suffix: &str| PathBuf::from([path.as_os_str(), suffix.as_ref()].into_iter().collect::<std::ffi::OsString>());
+    let with_suffix =
+        |suffix: &str| PathBuf::from([path.as_os_str(), suffix.as_ref()].into_iter().collect::<std::ffi::OsString>());
     let (old, moved) = (with_suffix(".1"), with_suffix(".1.new"));
     fs::rename(path, &moved)?;
     if let Some(writer) = writer {
@@ -103,9 +112,13 @@ mod tests {
     fn rotates_only_oversized_logs_and_caps_the_old_file() {
         let dir = tempfile::tempdir().unwrap();
         let path_for = |name: &str| dir.path().join(name);
-        for (name, bytes) in
-            [("api@0.log", 99_999), ("gateway@0.log", 10), ("supervisor.log", 60_000), ("events.jsonl", 99_999), ("api@0.log.1", 99_999)]
-        {
+        for (name, bytes) in [
+            ("api@0.log", 99_999),
+            ("gateway@0.log", 10),
+            ("supervisor.log", 60_000),
+            ("events.jsonl", 99_999),
+            ("api@0.log.1", 99_999),
+        ] {
             fs::write(path_for(name), "a".repeat(bytes) + "\n").unwrap();
         }
         let mut found = oversized_logs(dir.path(), 50_000);

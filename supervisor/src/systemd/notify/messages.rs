@@ -43,8 +43,8 @@ impl NotifyState {
         (!std::mem::replace(&mut self.stopping, true)).then(|| "STOPPING=1\n".to_owned())
     }
 
-    /// Returns `RELOADING=1`. Returns `None` during a stop and before the first `READY=1`, because the `READY=1` that ends a reload would
-    /// wrongly say that clients are served.
+    /// Returns `RELOADING=1`. Returns `None` during a stop and before the first `READY=1`, because the `READY=1` that
+    /// ends a reload would wrongly say that clients are served.
     pub(super) fn reloading(&mut self, monotonic_us: u64) -> Option<String> {
         self.reloading = self.ready_sent && !self.stopping;
         self.reloading.then(|| format!("RELOADING=1\nMONOTONIC_USEC={monotonic_us}\n"))
@@ -82,7 +82,8 @@ impl NotifyState {
         [status, extension].into_iter().flatten().min()
     }
 
-    /// Requests more time while a start or stop makes progress, waits for other machines, or is limited by one of the supervisor's own deadlines.
+    /// Requests more time while a start or stop makes progress, waits for other machines, or is limited by one of the
+    /// supervisor's own deadlines.
     fn extend_timeout(&mut self, now: Instant, snapshot: &Snapshot, has_deadline: bool) -> Option<String> {
         if !self.in_transition || self.extended_at.is_some_and(|at| now < at + SEND_INTERVAL) {
             return None;
@@ -90,7 +91,8 @@ impl NotifyState {
         self.extended_at = Some(now);
         let instances: Vec<_> = snapshot.instances.iter().map(|i| (i.name, i.generation, i.state)).collect();
         let has_changed = std::mem::replace(&mut self.last_states, instances) != self.last_states;
-        (has_changed || has_deadline || snapshot.instances.iter().any(|i| i.waits_externally)).then(extend_timeout_message)
+        (has_changed || has_deadline || snapshot.instances.iter().any(|i| i.waits_externally))
+            .then(extend_timeout_message)
     }
 }
 
@@ -181,7 +183,11 @@ mod tests {
     #[test]
     fn external_wait_extends_timeout_and_shows_in_status() {
         let (mut messages, start) = (NotifyState::default(), Instant::now());
-        let cluster = InstanceView { waits_externally: true, reason: "waits for node 2".into(), ..view("cluster@0", State::Starting, 90) };
+        let cluster = InstanceView {
+            waits_externally: true,
+            reason: "waits for node 2".into(),
+            ..view("cluster@0", State::Starting, 90)
+        };
         let waiting = snapshot(false, NodeState::Starting, vec![cluster, view("api@0", State::Waiting, 90)]);
         messages.update(start, &waiting, false);
         for hour in 1..9 {
@@ -194,7 +200,11 @@ mod tests {
     #[test]
     fn reload_is_paired_and_only_between_ready_and_stop() {
         let (mut messages, start) = (NotifyState::default(), Instant::now());
-        assert_eq!((messages.reloading(7), messages.reloaded()), (None, None), "a start is no reload, and nothing is ready yet");
+        assert_eq!(
+            (messages.reloading(7), messages.reloaded()),
+            (None, None),
+            "a start is no reload, and nothing is ready yet"
+        );
         messages.update(start, &ready(), false);
         assert_eq!(
             (messages.reloading(8), messages.reloaded()),
@@ -212,7 +222,10 @@ mod tests {
         let starting = snapshot(false, NodeState::Starting, vec![view("cluster@0", State::Starting, 0)]);
         let ready = snapshot(true, NodeState::Ready, vec![view("cluster@0", State::Ready, 0)]);
         let first = messages.update(start, &starting, true);
-        assert!(first.len() == 2 && first[0] == extend_timeout_message() && first[1].starts_with("STATUS="), "{first:?}");
+        assert!(
+            first.len() == 2 && first[0] == extend_timeout_message() && first[1].starts_with("STATUS="),
+            "{first:?}"
+        );
         assert_eq!(messages.update(start, &ready, false), [READY_MESSAGE]);
         assert_eq!(messages.next_due(), Some(start + SEND_INTERVAL), "the newer status waits");
         assert_eq!(messages.update(start + SEND_INTERVAL, &ready, false), ["STATUS=1/1 ready · restarts 1\n"]);

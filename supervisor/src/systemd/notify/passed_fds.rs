@@ -21,23 +21,30 @@ const LISTENER_PREFIX: &str = "l.";
 /// Prefix for the name of a child's pidfd: `p.<instance>`.
 const CHILD_PREFIX: &str = "p.";
 
-/// Passed descriptors by name. A name can occur several times, because a socket unit gives all its listeners the same name.
+/// Passed descriptors by name. A name can occur several times, because a socket unit gives all its listeners the same
+/// name.
 #[derive(Debug, Default)]
 pub struct PassedFds {
     fds: Vec<(String, OwnedFd)>,
 }
 
 impl PassedFds {
-    /// Takes over the descriptors announced by `LISTEN_FDS`. Must be called once, before anything else opens a descriptor.
+    /// Takes over the descriptors announced by `LISTEN_FDS`. Must be called once, before anything else opens a
+    /// descriptor.
     ///
     /// # Errors
     /// An announced descriptor is not open.
     pub fn from_env(env: &Env) -> io::Result<Self> {
         let is_for_us = env.get("LISTEN_PID") == Some(std::process::id().to_string().as_str());
-        let count =
-            env.get("LISTEN_FDS").and_then(|n| n.parse::<i32>().ok()).filter(|n| is_for_us && (0..=FDS_MAX).contains(n)).unwrap_or(0);
+        let count = env
+            .get("LISTEN_FDS")
+            .and_then(|n| n.parse::<i32>().ok())
+            .filter(|n| is_for_us && (0..=FDS_MAX).contains(n))
+            .unwrap_or(0);
         let names = env.get("LISTEN_FDNAMES").unwrap_or_default().split(':').chain(std::iter::repeat("unknown"));
-        let fds = (FIRST_FD..FIRST_FD + count).zip(names).map(|(raw_fd, name)| Ok((name.to_owned(), sys::take_inherited_fd(raw_fd)?)));
+        let fds = (FIRST_FD..FIRST_FD + count)
+            .zip(names)
+            .map(|(raw_fd, name)| Ok((name.to_owned(), sys::take_inherited_fd(raw_fd)?)));
         Ok(Self { fds: fds.collect::<io::Result<_>>()? })
     }
 
@@ -56,22 +63,25 @@ impl PassedFds {
         format!("{CHILD_PREFIX}{name}")
     }
 
-    /// Finds a public listener. A listener of a socket unit matches by name or port. A stored listener matches if it still has the
-    /// configured address.
+    /// Finds a public listener. A listener of a socket unit matches by name or port. A stored listener matches if it
+    /// still has the configured address.
     #[must_use]
     pub fn take_listener(&mut self, public_addr: &PublicAddr) -> Option<TcpListener> {
         let stored = Self::listener_name(public_addr.name);
         let is_match = |(name, fd): &(String, OwnedFd)| match listener_address(fd) {
             None => false,
             Some(_) if [public_addr.name, public_addr.key].contains(&name.as_str()) => true,
-            Some(addr) if *name == stored => addr.ip() == public_addr.addr.ip() && [0, addr.port()].contains(&public_addr.addr.port()),
+            Some(addr) if *name == stored => {
+                addr.ip() == public_addr.addr.ip() && [0, addr.port()].contains(&public_addr.addr.port())
+            }
             Some(addr) => !name.starts_with(LISTENER_PREFIX) && addr.port() == public_addr.addr.port(),
         };
         let index = self.fds.iter().position(is_match)?;
         Some(self.fds.remove(index).1.into())
     }
 
-    /// Stored pidfds of the earlier supervisor's children. They give the exit status even if the process has ended meanwhile.
+    /// Stored pidfds of the earlier supervisor's children. They give the exit status even if the process has ended
+    /// meanwhile.
     #[must_use]
     pub fn take_child_pidfds(&mut self) -> BTreeMap<InstanceName, OwnedFd> {
         let parse_child = |name: &str| name.strip_prefix(CHILD_PREFIX).and_then(|n| n.parse::<InstanceName>().ok());
@@ -111,7 +121,10 @@ mod tests {
         assert!(passed_fds("l.tcp", copy()).take_listener(&public_addr(&addr)).is_some());
         assert!(passed_fds("l.tcp", copy()).take_listener(&public_addr("127.0.0.1:0")).is_some());
         assert!(passed_fds("l.tcp", copy()).take_listener(&public_addr("127.0.0.1:1")).is_none());
-        assert!(passed_fds("tcp", copy()).take_listener(&public_addr("127.0.0.1:1")).is_some(), "a socket unit decides by itself");
+        assert!(
+            passed_fds("tcp", copy()).take_listener(&public_addr("127.0.0.1:1")).is_some(),
+            "a socket unit decides by itself"
+        );
         assert!(passed_fds("public", copy()).take_listener(&public_addr(&addr)).is_some(), "found by its port");
         assert!(passed_fds("public", copy()).take_listener(&public_addr("127.0.0.1:1")).is_none());
         let connected = std::net::TcpStream::connect(&addr).unwrap();
@@ -121,8 +134,13 @@ mod tests {
     #[test]
     fn children_are_found_by_name() {
         let null = || OwnedFd::from(std::fs::File::open("/dev/null").unwrap());
-        let mut passed_fds = PassedFds { fds: vec![("p.cluster@0".into(), null()), ("p.what".into(), null()), ("l.tcp".into(), null())] };
-        assert_eq!(passed_fds.take_child_pidfds().into_keys().map(|n| n.to_string()).collect::<Vec<_>>(), ["cluster@0"]);
+        let mut passed_fds = PassedFds {
+            fds: vec![("p.cluster@0".into(), null()), ("p.what".into(), null()), ("l.tcp".into(), null())],
+        };
+        assert_eq!(
+            passed_fds.take_child_pidfds().into_keys().map(|n| n.to_string()).collect::<Vec<_>>(),
+            ["cluster@0"]
+        );
         assert_eq!(passed_fds.fds.len(), 2);
     }
 

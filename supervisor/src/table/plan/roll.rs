@@ -37,14 +37,19 @@ impl PlanBuilder<'_> {
     fn add_verified_step(&mut self, action: String, instances: &str, daemon: Daemon, reason: &str) {
         self.add_step(action, reason);
         self.precondition = format!("{instances} ready for {:?}", self.min_ready);
-        self.at = self.at.and_then(|at| Some(at + self.estimates.ready_after(daemon, Duration::ZERO)? + self.min_ready));
+        self.at =
+            self.at.and_then(|at| Some(at + self.estimates.ready_after(daemon, Duration::ZERO)? + self.min_ready));
     }
 }
 
 impl ProcessTable {
-    /// Order in which instances are replaced. With `--surge`, instances that are not ready come first, because work can only move to the
-    /// extra slots when the whole pool is ready.
-    pub(in super::super) fn replacement_order(&self, targets: &BTreeSet<InstanceName>, surge: u32) -> Vec<InstanceName> {
+    /// Order in which instances are replaced. With `--surge`, instances that are not ready come first, because work can
+    /// only move to the extra slots when the whole pool is ready.
+    pub(in super::super) fn replacement_order(
+        &self,
+        targets: &BTreeSet<InstanceName>,
+        surge: u32,
+    ) -> Vec<InstanceName> {
         let mut queue: Vec<InstanceName> = targets.iter().copied().collect();
         if surge > 0 {
             queue.sort_by_key(|n| (n.daemon, self.is_ready(*n)));
@@ -56,9 +61,17 @@ impl ProcessTable {
         self.instances.get(&name).is_some_and(Instance::is_ready)
     }
 
-    pub(super) fn plan_replacements(&self, request: &Request, targets: &BTreeSet<InstanceName>, estimates: &StartEstimates) -> PlanReply {
-        let mut names: Vec<InstanceName> =
-            self.replacement_order(targets, request.params.surge).into_iter().filter(|n| !self.held.contains(n)).collect();
+    pub(super) fn plan_replacements(
+        &self,
+        request: &Request,
+        targets: &BTreeSet<InstanceName>,
+        estimates: &StartEstimates,
+    ) -> PlanReply {
+        let mut names: Vec<InstanceName> = self
+            .replacement_order(targets, request.params.surge)
+            .into_iter()
+            .filter(|n| !self.held.contains(n))
+            .collect();
         let canary = request.params.canary as usize;
         let skipped = if canary > 0 { names.split_off(names.len().min(canary)) } else { Vec::new() };
         let mut builder = PlanBuilder {
@@ -73,10 +86,17 @@ impl ProcessTable {
             let daemon = first.daemon;
             let count = names.iter().take_while(|n| n.daemon == daemon).count();
             let mut pool: Vec<InstanceName> = names.drain(..count).collect();
-            let extra = surges.get(&daemon).map(|slots| surge_slot_names(daemon, self.slots(daemon), slots - self.slots(daemon)));
+            let extra = surges
+                .get(&daemon)
+                .map(|slots| surge_slot_names(daemon, self.slots(daemon), slots - self.slots(daemon)));
             let unready: Vec<InstanceName> = pool.extract_if(.., |n| extra.is_some() && !self.is_ready(*n)).collect();
             for name in unready {
-                builder.add_verified_step(format!("replace {name}"), &name.to_string(), daemon, "it is not ready, so no capacity is lost");
+                builder.add_verified_step(
+                    format!("replace {name}"),
+                    &name.to_string(),
+                    daemon,
+                    "it is not ready, so no capacity is lost",
+                );
             }
             if let Some(extra) = extra.as_ref().filter(|_| !pool.is_empty()) {
                 builder.add_verified_step(format!("add {extra}"), extra, daemon, "");
@@ -85,7 +105,12 @@ impl ProcessTable {
             let mut reason = if extra.is_some() { "shares have moved to it" } else { "" };
             for batch in pool.chunks(request.batch_size()) {
                 let instances = join_names(batch.iter().copied());
-                builder.add_verified_step(format!("replace {instances}"), &instances, daemon, std::mem::take(&mut reason));
+                builder.add_verified_step(
+                    format!("replace {instances}"),
+                    &instances,
+                    daemon,
+                    std::mem::take(&mut reason),
+                );
             }
             if let Some(extra) = extra.filter(|_| has_surged) {
                 builder.add_step(format!("drain {extra}"), "its share goes back first");

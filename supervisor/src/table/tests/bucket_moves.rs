@@ -5,7 +5,8 @@ use super::*;
 const USER: Daemon = Daemon::Worker(Pool::User);
 
 impl Simulation {
-    /// Reads a pool from the node table: its number of slots now, its number after the move, and whether new work is held back.
+    /// Reads a pool from the node table: its number of slots now, its number after the move, and whether new work is
+    /// held back.
     fn pool_state(&self, daemon: Daemon) -> (usize, usize, bool) {
         let table = self.table.node_table(self.now, 1001, |n, _| (format!("s/{n}"), format!("h/{n}")));
         let pool = table.pools.iter().find(|p| p.daemon == daemon.name()).unwrap();
@@ -128,8 +129,8 @@ fn pools_in_one_process_move_sequentially() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
-    /// Checks these rules under random crashes, delays and scales. Every slot that owns buckets has an instance. Only one pool moves at a
-    /// time. Epochs only grow. In the end, the wanted number of slots owns the buckets.
+    /// Checks these rules under random crashes, delays and scales. Every slot that owns buckets has an instance. Only
+    /// one pool moves at a time. Epochs only grow. In the end, the wanted number of slots owns the buckets.
     #[test]
     fn ownership_converges_to_wanted_slots(steps in prop::collection::vec((0u8..6, 0u16..4, 1u16..5), 1..60)) {
         let mut sim = Simulation::new();
@@ -140,7 +141,8 @@ proptest! {
             let pool = pools[usize::from(size) % 3];
             match action {
                 0 => sim.scale(pool, size),
-                1 => sim.send_event(InstanceName { daemon: pool, slot }, ProcessEvent::Exited(Exit::Signal { signal: 9, core: false })),
+                1 => sim.send_event(InstanceName { daemon: pool, slot },
+                    ProcessEvent::Exited(Exit::Signal { signal: 9, core: false })),
                 2 => sim.never_ack.push(InstanceName { daemon: pool, slot }),
                 3 => sim.never_ack.clear(),
                 4 => sim.ack_epochs(),

@@ -99,8 +99,9 @@ fn failover_restart_is_not_a_crash() {
     sim.start();
     sim.advance_ms(3_000);
     let api = slot0(Daemon::Api);
-    let has_failure =
-        |actions: &[Action]| actions.iter().any(|a| matches!(a, Action::LogInstance { is_failure: true, .. } | Action::RecordCrash(..)));
+    let has_failure = |actions: &[Action]| {
+        actions.iter().any(|a| matches!(a, Action::LogInstance { is_failure: true, .. } | Action::RecordCrash(..)))
+    };
     let generation = sim.live.remove(&api).unwrap();
     let actions = sim.table.step(sim.now, api, generation, ProcessEvent::Exited(Exit::FAILOVER_RESTART));
     assert!(!has_failure(&actions), "{actions:?}");
@@ -321,7 +322,11 @@ fn row_1_exit_0_is_a_crash_unless_policy_allows_it() {
     sim.exit_process(user.daemon, Exit::Code(0));
     sim.advance_ms(5_000);
     assert_eq!((sim.results.len(), sim.last_result().code()), (count + 1, 0), "{:?}", sim.last_result());
-    assert!(sim.last_result().message.contains("exited with 0 and not restarted by policy: worker.user@0"), "{:?}", sim.last_result());
+    assert!(
+        sim.last_result().message.contains("exited with 0 and not restarted by policy: worker.user@0"),
+        "{:?}",
+        sim.last_result()
+    );
 }
 
 #[test]
@@ -351,7 +356,11 @@ fn own_signal_is_not_reported_as_foreign() {
     assert_eq!(last(&sim), "signal 15 (TERM)");
     let reason = sim.table.view(sim.now, plugins).unwrap().reason;
     assert_eq!(reason, "not wanted, last signal 15 (TERM)");
-    assert_eq!(sim.last_result().stops.iter().map(|s| s.outcome.as_str()).collect::<Vec<_>>(), ["gone"], "it had begun to work");
+    assert_eq!(
+        sim.last_result().stops.iter().map(|s| s.outcome.as_str()).collect::<Vec<_>>(),
+        ["gone"],
+        "it had begun to work"
+    );
 }
 
 #[test]
@@ -425,7 +434,9 @@ fn exit_text_names_the_signal_sender() {
     for (signals, exit, text) in cases {
         let mut sim = Simulation::new();
         sim.start();
-        signals.iter().for_each(|signal| sim.table.record_signal(api, cause::SentSignal { signal: *signal, sender: "ann".into() }));
+        signals.iter().for_each(|signal| {
+            sim.table.record_signal(api, cause::SentSignal { signal: *signal, sender: "ann".into() })
+        });
         sim.exit_process(Daemon::Api, exit);
         assert_eq!(sim.table.view(sim.now, api).unwrap().last_exit.unwrap().text(), text);
         let crash = sim.transitions.iter().find(|event| event.to == "backoff").unwrap();

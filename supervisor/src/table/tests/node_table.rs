@@ -37,7 +37,9 @@ fn row_follows_generation_and_goes_after_stop() {
 fn external_kill_is_distinguished_from_crash() {
     let user = slot0(Daemon::Worker(Pool::User));
     let signal = |signal| Exit::Signal { signal, core: false };
-    for (exit, killed) in [(signal(9), true), (Exit::OutOfMemory, true), (signal(6), false), (signal(11), false), (Exit::Code(1), false)] {
+    for (exit, killed) in
+        [(signal(9), true), (Exit::OutOfMemory, true), (signal(6), false), (signal(11), false), (Exit::Code(1), false)]
+    {
         let mut sim = Simulation::new();
         sim.start();
         assert!(!sim.table.was_killed(user), "the first process");

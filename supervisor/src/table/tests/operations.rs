@@ -37,7 +37,11 @@ fn row_63_start_queues_behind_stop_or_is_refused() {
     assert_eq!(refusal.code(), 75);
     assert!(refusal.message.contains("(stop) is under way"), "{refusal}");
     let id = sim.begin(OpKind::Start, &[], Flags::default()).unwrap();
-    assert_eq!((queued_count(&sim), sim.begin(OpKind::Start, &[], Flags::default())), (1, Ok(id)), "an identical start joins it");
+    assert_eq!(
+        (queued_count(&sim), sim.begin(OpKind::Start, &[], Flags::default())),
+        (1, Ok(id)),
+        "an identical start joins it"
+    );
     sim.advance_ms(31_000);
     assert_eq!(sim.table.node_state(), NodeState::Ready);
     assert!(sim.results.iter().all(|e| e.code() == 0) && queued_count(&sim) == 0);
@@ -61,7 +65,10 @@ fn row_65_stopping_a_dependency_alone_needs_force() {
     let mut sim = Simulation::new();
     sim.start();
     let refusal = sim.begin(OpKind::Stop, &["api"], Flags::default()).unwrap_err();
-    assert!(refusal.code() == 64 && refusal.message.contains("--cascade") && refusal.message.contains("worker.user@0"), "{refusal}");
+    assert!(
+        refusal.code() == 64 && refusal.message.contains("--cascade") && refusal.message.contains("worker.user@0"),
+        "{refusal}"
+    );
     sim.begin(OpKind::Stop, &["api"], Flags { force_alone: true, ..Flags::default() }).unwrap();
     assert_eq!((sim.state(slot0(Daemon::Api)), sim.state(slot0(USER))), (State::Down, State::Degraded));
 }
@@ -77,7 +84,11 @@ fn row_66_scale_during_roll_converges() {
     assert_eq!(sim.last_result().code(), 0, "the scale did not wait for the roll");
     sim.advance_ms(10_000);
     assert_eq!(sim.last_result().code(), 0);
-    assert!(sim.last_result().message.starts_with("rolled 2; worker.channel@2 is not wanted"), "{}", sim.last_result().message);
+    assert!(
+        sim.last_result().message.starts_with("rolled 2; worker.channel@2 is not wanted"),
+        "{}",
+        sim.last_result().message
+    );
     let generations: Vec<u64> = (0..2).map(|n| sim.live[&slot(CHANNEL, n)]).collect();
     assert_eq!((generations, sim.live.contains_key(&slot(CHANNEL, 2))), (vec![2, 2], false));
 }
@@ -96,7 +107,8 @@ fn row_67_roll_stops_at_first_failure() {
     assert_eq!(sim.last_result().code(), 8);
     let message = &sim.last_result().message;
     assert!(
-        message.contains("worker.channel@1 failed: exit 1") && message.contains("wkctl roll worker.channel@1 worker.channel@2"),
+        message.contains("worker.channel@1 failed: exit 1")
+            && message.contains("wkctl roll worker.channel@1 worker.channel@2"),
         "{message}"
     );
     assert_eq!(sim.live[&slot(CHANNEL, 2)], 1, "the rest is on the old generation");
@@ -162,9 +174,17 @@ fn row_76_failed_dependency_blocks_only_new_processes() {
     sim.exit_process(Daemon::Api, Exit::Code(78));
     sim.tick();
     let view = sim.table.view(sim.now, slot0(USER)).unwrap();
-    assert_eq!((view.state, view.generation, view.reason.as_str()), (State::Degraded, 1, "what it needs is away: api@0 is failed"));
+    assert_eq!(
+        (view.state, view.generation, view.reason.as_str()),
+        (State::Degraded, 1, "what it needs is away: api@0 is failed")
+    );
     assert_eq!(sim.table.node_state(), NodeState::Degraded);
-    let row = sim.table.node_table(sim.now, 1, |_, _| Default::default()).instances.into_iter().find(|r| r.name == "worker.user@0");
+    let row = sim
+        .table
+        .node_table(sim.now, 1, |_, _| Default::default())
+        .instances
+        .into_iter()
+        .find(|r| r.name == "worker.user@0");
     assert_eq!(row.unwrap().state(), wk_proto::node::v1::State::Ready, "the state that it reports itself");
     sim.send_event(slot0(USER), ProcessEvent::Exited(Exit::Code(1)));
     sim.advance_ms(1_000);
@@ -180,7 +200,9 @@ fn row_76_failed_dependency_blocks_only_new_processes() {
 #[test]
 fn node_without_required_daemon_is_degraded() {
     let flags = [Flags { force_alone: true, ..Flags::default() }, Flags { cascade: true, ..Flags::default() }];
-    for (daemon, flags) in ["gateway", "api", "worker.push"].into_iter().flat_map(|daemon| flags.clone().map(|flags| (daemon, flags))) {
+    for (daemon, flags) in
+        ["gateway", "api", "worker.push"].into_iter().flat_map(|daemon| flags.clone().map(|flags| (daemon, flags)))
+    {
         let mut sim = Simulation::new();
         sim.start();
         sim.begin(OpKind::Stop, &[daemon], flags).unwrap();
@@ -207,13 +229,18 @@ fn row_77_pool_restarts_are_rate_limited() {
     sim.start();
     sim.begin(OpKind::Scale(CHANNEL, 16), &[], Flags::default()).unwrap();
     let all: Vec<InstanceName> = (0..16).map(|n| slot(CHANNEL, n)).collect();
-    let crash_all = |sim: &mut Simulation| all.iter().for_each(|n| sim.send_event(*n, ProcessEvent::Exited(Exit::Code(1))));
+    let crash_all =
+        |sim: &mut Simulation| all.iter().for_each(|n| sim.send_event(*n, ProcessEvent::Exited(Exit::Code(1))));
     crash_all(&mut sim);
     assert!(all.iter().all(|n| sim.live.get(n) == Some(&2)), "the first restart of each is at once");
     crash_all(&mut sim);
     sim.advance_ms(9_000);
     let third_generation = all.iter().filter(|n| sim.live.get(n) == Some(&3)).count();
-    assert_eq!(third_generation, crate::resource_limits::RESTARTS_PER_WINDOW_MAX, "then ten in ten seconds for all together");
+    assert_eq!(
+        third_generation,
+        crate::resource_limits::RESTARTS_PER_WINDOW_MAX,
+        "then ten in ten seconds for all together"
+    );
     sim.advance_ms(12_000);
     assert!(all.iter().all(|n| sim.live.get(n) == Some(&3)));
 }
@@ -264,13 +291,22 @@ fn held_instance_is_untouched_until_unhold() {
     assert_eq!(sim.state(slot0(USER)), State::Suspect, "a debugger makes every process look hung");
     sim.begin(OpKind::Roll, &["worker.user"], roll_flags(1, 0)).unwrap();
     assert!(sim.last_result().message.contains("worker.user@0 is held"), "{}", sim.last_result().message);
-    assert_eq!(sim.begin(OpKind::Stop, &["worker.user"], Flags { force_alone: true, ..Flags::default() }).unwrap_err().code(), 64);
+    assert_eq!(
+        sim.begin(OpKind::Stop, &["worker.user"], Flags { force_alone: true, ..Flags::default() }).unwrap_err().code(),
+        64
+    );
     let refused = sim.begin(OpKind::Restart, &["worker.user"], Flags::default()).unwrap_err();
-    assert!(refused.code() == 64 && refused.message.contains("nothing was restarted, worker.user@0 is held"), "{refused}");
+    assert!(
+        refused.code() == 64 && refused.message.contains("nothing was restarted, worker.user@0 is held"),
+        "{refused}"
+    );
     sim.send_event(slot0(USER), ProcessEvent::Exited(Exit::Code(1)));
     sim.advance_ms(60_000);
     assert!(!sim.live.contains_key(&slot0(USER)));
-    assert_eq!(sim.table.view(sim.now, slot0(USER)).unwrap().reason, "held by an operator; exit 1; `wkctl unhold` starts it");
+    assert_eq!(
+        sim.table.view(sim.now, slot0(USER)).unwrap().reason,
+        "held by an operator; exit 1; `wkctl unhold` starts it"
+    );
     sim.table.unhold(&["worker.user".into()]).unwrap();
     sim.tick();
     assert_eq!(sim.live.get(&slot0(USER)), Some(&2));
@@ -313,7 +349,10 @@ fn plans_list_steps_reasons_and_refusals() {
     let ms = Duration::from_millis;
     let plan = |sim: &Simulation, kind, names: &[&str], starts: &[crate::observe::timing::StartTiming]| {
         let names = names.iter().map(|n| (*n).to_owned()).collect();
-        sim.table.plan(&Request { kind, params: Flags { names, ..roll_flags(1, 0) } }, &plan::StartEstimates::from_history(starts))
+        sim.table.plan(
+            &Request { kind, params: Flags { names, ..roll_flags(1, 0) } },
+            &plan::StartEstimates::from_history(starts),
+        )
     };
     let first = plan(&sim, OpKind::Start, &[], &[]).unwrap();
     assert!(first.total_us.is_none() && first.summary.contains("no start was timed yet"), "{first:?}");
@@ -327,23 +366,31 @@ fn plans_list_steps_reasons_and_refusals() {
         ready_at: ms(init + handshake),
         critical: false,
     };
-    let rows = Daemon::ALL.into_iter().map(|d| instance_timing(d, 99, if d == Daemon::Cluster { 400 } else { 10 })).collect();
+    let rows =
+        Daemon::ALL.into_iter().map(|d| instance_timing(d, 99, if d == Daemon::Cluster { 400 } else { 10 })).collect();
     let starts = [crate::observe::timing::StartTiming { rows, total: ms(540), overhead: None }];
     sim.begin(OpKind::Stop, &[], Flags::default()).unwrap();
     let start = plan(&sim, OpKind::Start, &[], &starts).unwrap();
-    // The cluster takes 100 ms to come up and 400 ms for its handshake. Then gateway, api, channel and push take 10 ms each.
+    // The cluster takes 100 ms to come up and 400 ms for its handshake. Then gateway, api, channel and push take 10 ms
+    // each.
     assert_eq!(
         (start.total_us, start.summary.as_str()),
         (Some(540_000), "critical path: cluster → gateway → api → worker.channel → worker.push")
     );
     assert!(
-        start.steps.iter().any(|s| s.action == "activate gateway@0" && s.at_us == Some(500_000) && s.because == "cluster ready"),
+        start
+            .steps
+            .iter()
+            .any(|s| s.action == "activate gateway@0" && s.at_us == Some(500_000) && s.because == "cluster ready"),
         "{start:?}"
     );
     assert_eq!(start.steps.last().map(|s| s.action.as_str()), Some("admit clients"));
     sim.start();
     let stop = plan(&sim, OpKind::Stop, &[], &starts).unwrap();
-    assert!(stop.steps[0].action.starts_with("quiesce") && stop.steps.last().unwrap().action == "stop cluster@0", "{stop:?}");
+    assert!(
+        stop.steps[0].action.starts_with("quiesce") && stop.steps.last().unwrap().action == "stop cluster@0",
+        "{stop:?}"
+    );
     assert_eq!(plan(&sim, OpKind::Stop, &["api"], &starts).unwrap_err().code(), 64);
     let scale_up = plan(&sim, OpKind::Scale(CHANNEL, 3), &[], &starts).unwrap();
     assert_eq!(scale_up.steps[0].action, "spawn and activate worker.channel@1, worker.channel@2");
@@ -399,7 +446,14 @@ fn start_times_out_on_not_serving_daemon() {
         sim.send_event(slot0(Daemon::Api), ProcessEvent::Serving(false));
         sim.begin(OpKind::Start, &["api"], Flags { keep_going, ..Flags::default() }).unwrap();
         sim.advance_ms(61_000);
-        assert_eq!((sim.results.len(), sim.last_result().code(), sim.state(slot0(Daemon::Api))), (count + 2, code, State::Degraded));
-        assert!(sim.last_result().message.contains("api@0 failed: it says it cannot take work"), "{:?}", sim.last_result());
+        assert_eq!(
+            (sim.results.len(), sim.last_result().code(), sim.state(slot0(Daemon::Api))),
+            (count + 2, code, State::Degraded)
+        );
+        assert!(
+            sim.last_result().message.contains("api@0 failed: it says it cannot take work"),
+            "{:?}",
+            sim.last_result()
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Tests policies of single daemons, such as a restart after being unready for too long, or an end together with the supervisor.
+//! Tests policies of single daemons, such as a restart after being unready for too long, or an end together with the
+//! supervisor.
 
 use super::*;
 use wk_config::Orphans;
@@ -136,7 +137,11 @@ fn start_parallelism_spawns_only_unblocked_daemons() {
     };
     assert_eq!(spawned(0).0, 7, "all at once");
     for start_parallelism in [1, 5] {
-        assert_eq!(spawned(start_parallelism), (1, vec![Daemon::Cluster, Daemon::Gateway]), "no daemon is spawned that would have to wait");
+        assert_eq!(
+            spawned(start_parallelism),
+            (1, vec![Daemon::Cluster, Daemon::Gateway]),
+            "no daemon is spawned that would have to wait"
+        );
     }
 }
 
@@ -165,7 +170,11 @@ fn row_15_crash_loop_is_reported_once_and_ends_when_stable() {
     sim.advance_ms(60_000);
     assert!(!sim.table.view(sim.now, slot0(API)).unwrap().crash_loop);
     crash_for(&mut sim, 10);
-    assert_eq!((sim.crash_looping.len(), sim.escalated.len()), (2, 0), "another loop; no policy says that it ends the node");
+    assert_eq!(
+        (sim.crash_looping.len(), sim.escalated.len()),
+        (2, 0),
+        "another loop; no policy says that it ends the node"
+    );
 }
 
 #[test]
@@ -209,7 +218,11 @@ fn max_restarts_counts_consecutive_crashes() {
     for kind in [OpKind::Restart, OpKind::Start] {
         sim.begin(kind, &["api"], Flags::default()).unwrap();
         sim.advance_ms(3_000);
-        assert_eq!([crash(&mut sim), crash(&mut sim), crash(&mut sim)], [State::Ready, State::Ready, State::Failed], "{kind:?}");
+        assert_eq!(
+            [crash(&mut sim), crash(&mut sim), crash(&mut sim)],
+            [State::Ready, State::Ready, State::Failed],
+            "{kind:?}"
+        );
     }
     assert!(sim.table.view(sim.now, slot0(API)).unwrap().restarts > 10, "all of them are shown");
 }

@@ -11,7 +11,10 @@ fn ready_node(outcome: Option<ReexecOutcome>) -> Simulation {
     let mut sim = Simulation::new();
     sim.start();
     sim.reexec_outcome = outcome;
-    sim.send_event(slot0(Daemon::Gateway), ProcessEvent::Activated(ActivateReply { hands_over: true, ..Default::default() }));
+    sim.send_event(
+        slot0(Daemon::Gateway),
+        ProcessEvent::Activated(ActivateReply { hands_over: true, ..Default::default() }),
+    );
     sim
 }
 
@@ -104,18 +107,26 @@ fn cancelled_reexec_result_does_not_apply_to_next_roll() {
     sim.send_event(slot0(Daemon::Gateway), ProcessEvent::ReexecFinished(success()));
     sim.advance_ms(2_100);
     assert_eq!((sim.last_result().code(), generation_and_config(&sim)), (8, (1, 9)));
-    assert!(sim.signals.is_empty() && sim.last_result().message.contains("it cannot read"), "{}", sim.last_result().message);
+    assert!(
+        sim.signals.is_empty() && sim.last_result().message.contains("it cannot read"),
+        "{}",
+        sim.last_result().message
+    );
 }
 
 #[test]
 fn predicts_whether_clients_are_disconnected() {
     let mut sim = ready_node(None);
-    let capabilities = ActivateReply { hands_over: true, lasting: vec!["addr=a".into(), "tlsAddr=".into()], ..Default::default() };
+    let capabilities =
+        ActivateReply { hands_over: true, lasting: vec!["addr=a".into(), "tlsAddr=".into()], ..Default::default() };
     sim.send_event(slot0(Daemon::Gateway), ProcessEvent::Activated(capabilities));
-    let config = |addr: &str| BTreeMap::from([("addr".to_owned(), addr.to_owned()), ("tlsAddr".to_owned(), String::new())]);
+    let config =
+        |addr: &str| BTreeMap::from([("addr".to_owned(), addr.to_owned()), ("tlsAddr".to_owned(), String::new())]);
     let reason = |sim: &Simulation, kind, names: &[&str], flags: Flags, addr: &str| {
         let names = names.iter().map(|name| (*name).to_owned()).collect();
-        sim.table.disconnect_reason(&Request { kind, params: Flags { names, ..flags } }, &config(addr)).unwrap_or_default()
+        sim.table
+            .disconnect_reason(&Request { kind, params: Flags { names, ..flags } }, &config(addr))
+            .unwrap_or_default()
     };
     let default_flags = Flags::default;
     assert_eq!(reason(&sim, OpKind::Roll, &[], default_flags(), "a"), "");

@@ -26,7 +26,9 @@ fn cascade_stops_dependents_first_and_starts_them_last() {
     assert_eq!(generation(&sim, slot0(Daemon::Cluster)), 1, "nobody else was touched");
     // No other daemon is restarted if only one of several slots is named, or without `--cascade`.
     sim.begin(OpKind::Scale(CHANNEL, 2), &[], Flags::default()).unwrap();
-    for (name, flags) in [("worker.channel@1", Flags { cascade: true, ..Flags::default() }), ("worker.channel", Flags::default())] {
+    for (name, flags) in
+        [("worker.channel@1", Flags { cascade: true, ..Flags::default() }), ("worker.channel", Flags::default())]
+    {
         restart(&mut sim, &[name], flags).unwrap();
         assert!(sim.last_result().code() == 0 && sim.stopped.iter().all(|n| n.daemon == CHANNEL), "{:?}", sim.stopped);
     }
@@ -36,7 +38,8 @@ fn cascade_stops_dependents_first_and_starts_them_last() {
 
 #[test]
 fn fast_and_now_shorten_the_restart() {
-    for (flags, ms) in [(Flags { fast: true, ..Flags::default() }, 1_000), (Flags { now: true, ..Flags::default() }, 0)] {
+    for (flags, ms) in [(Flags { fast: true, ..Flags::default() }, 1_000), (Flags { now: true, ..Flags::default() }, 0)]
+    {
         for cascade in [false, true] {
             let mut sim = Simulation::new();
             sim.start();

@@ -1,4 +1,5 @@
-//! Tests rolling restarts with `--surge`. There are never fewer ready instances than configured, and the added slots are always removed.
+//! Tests rolling restarts with `--surge`. There are never fewer ready instances than configured, and the added slots
+//! are always removed.
 
 use super::super::plan::StartEstimates;
 use super::*;
@@ -31,7 +32,10 @@ impl Simulation {
 
     /// Checks that nothing is left of the added slots.
     fn assert_settled(&self, slots: u16) {
-        assert_eq!((self.table.slots(CHANNEL), self.table.owner_count(CHANNEL), self.table.active_slots(CHANNEL)), (slots, slots, slots));
+        assert_eq!(
+            (self.table.slots(CHANNEL), self.table.owner_count(CHANNEL), self.table.active_slots(CHANNEL)),
+            (slots, slots, slots)
+        );
         assert_eq!(self.generations().len(), usize::from(slots), "{:?}", self.live);
     }
 }
@@ -103,9 +107,9 @@ fn failure_mid_roll_keeps_surge_slot_until_buckets_return() {
     assert_eq!(sim.last_result().code(), 8);
     let message = &sim.last_result().message;
     assert!(message.contains("wkctl roll worker.channel@0 worker.channel@1 --surge 1"), "{message}");
-    assert!(
-        message.ends_with("the added worker.channel@2 is removed after its work has moved back, which needs all of worker.channel ready")
-    );
+    assert!(message.ends_with(
+        "the added worker.channel@2 is removed after its work has moved back, which needs all of worker.channel ready"
+    ));
     assert_eq!((sim.state(channel(0)), sim.state(channel(2))), (State::Failed, State::Ready));
     sim.missing_binaries.clear();
     sim.begin(OpKind::Start, &["worker.channel"], Flags::default()).unwrap();
@@ -118,7 +122,11 @@ fn unready_instances_are_replaced_first() {
     sim.send_event(channel(1), ProcessEvent::Exited(Exit::Code(78)));
     assert_eq!(sim.state(channel(1)), State::Failed);
     sim.roll(&["worker.channel"], 1);
-    assert_eq!((sim.state(channel(1)), sim.live[&channel(0)]), (State::Ready, 1), "a failed one is replaced before slots are added");
+    assert_eq!(
+        (sim.state(channel(1)), sim.live[&channel(0)]),
+        (State::Ready, 1),
+        "a failed one is replaced before slots are added"
+    );
     sim.advance_ms(2_100);
     assert!(sim.live.contains_key(&channel(2)));
     sim.advance_ms(5_000);
@@ -149,7 +157,9 @@ fn surge_slots_are_removed_however_the_roll_ends() {
         match scenario {
             0 => drop(sim.table.cancel(sim.now, sim.table.ops()[0].id(), "a test").unwrap()),
             1 => drop(sim.begin(OpKind::Stop, &[], Flags::default()).unwrap()),
-            _ => drop(sim.begin(OpKind::Stop, &["worker.user"], Flags { force_alone: true, ..Flags::default() }).unwrap()),
+            _ => drop(
+                sim.begin(OpKind::Stop, &["worker.user"], Flags { force_alone: true, ..Flags::default() }).unwrap(),
+            ),
         }
         sim.tick();
         sim.advance_ms(10_000);
@@ -193,7 +203,9 @@ fn invalid_surge_is_refused_with_reason() {
         let refusal = sim.begin(OpKind::Roll, names, flags).unwrap_err();
         assert!(refusal.code() == 64 && refusal.message.contains(part), "{refusal}");
     };
-    for (name, part) in [("cluster", "its data"), ("gateway", "its ports"), ("api", "its ports"), ("plugin-host", "each plugin")] {
+    for (name, part) in
+        [("cluster", "its data"), ("gateway", "its ports"), ("api", "its ports"), ("plugin-host", "each plugin")]
+    {
         assert_refused(&[name], surge(1), part);
     }
     assert_refused(&[], surge(1), "cluster cannot run twice");
@@ -217,16 +229,20 @@ fn plan_lists_surge_steps() {
         ("drain worker.channel@2", "worker.channel@1 ready for 2s; its share goes back first"),
     ];
     assert_eq!(steps, expected);
-    assert_eq!(plan.summary, "the configured number stays ready; stops at the first one that is bad; the rest stays as it is");
+    assert_eq!(
+        plan.summary,
+        "the configured number stays ready; stops at the first one that is bad; the rest stays as it is"
+    );
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Under random crashes, scales and cancels, a roll with added slots never leaves fewer ready instances than configured. The table
-    /// asserts this before each replacement. The roll also ends, and all added slots are removed.
+    /// Under random crashes, scales and cancels, a roll with added slots never leaves fewer ready instances than
+    /// configured. The table asserts this before each replacement. The roll also ends, and all added slots are removed.
     #[test]
-    fn capacity_is_kept_and_surge_slots_are_removed(slots in 1u16..4, count in 1u32..3, steps in prop::collection::vec((0u8..7, 0u16..5, 1u16..4), 1..40)) {
+    fn capacity_is_kept_and_surge_slots_are_removed(slots in 1u16..4, count in 1u32..3,
+        steps in prop::collection::vec((0u8..7, 0u16..5, 1u16..4), 1..40)) {
         let mut sim = ready_node(slots);
         for (action, slot, size) in steps {
             match action {

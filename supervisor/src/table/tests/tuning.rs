@@ -53,8 +53,8 @@ impl Simulation {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// The first restart is immediate. Later delays begin at `base` and grow by `factor` up to `cap`, with jitter. After the daemon has run
-    /// stably, the restart is immediate again.
+    /// The first restart is immediate. Later delays begin at `base` and grow by `factor` up to `cap`, with jitter.
+    /// After the daemon has run stably, the restart is immediate again.
     #[test]
     fn restart_delays_follow_the_policy(policy in any_backoff(), crashes in 1u32..9) {
         let mut sim = Simulation::with_spec(spec(policy.clone(), 3));
@@ -62,17 +62,20 @@ proptest! {
         for n in 1..=crashes {
             let expected = match n {
                 1 => 0.0,
-                n => policy.cap.0.as_secs_f64().min(policy.base.0.as_secs_f64() * policy.factor.0.powi(i32::try_from(n).unwrap() - 2)),
+                n => policy.cap.0.as_secs_f64()
+                    .min(policy.base.0.as_secs_f64() * policy.factor.0.powi(i32::try_from(n).unwrap() - 2)),
             };
             let (actual, tolerance) = (sim.measure_restart_delay(1).as_secs_f64(), expected * policy.jitter.0 + 1e-6);
-            prop_assert!((actual - expected).abs() <= tolerance, "crash {}: {} s, not {} within {}", n, actual, expected, tolerance);
+            prop_assert!((actual - expected).abs() <= tolerance, "crash {}: {} s, not {} within {}", n, actual,
+                expected, tolerance);
         }
         let stable = policy.reset_after.0.max(delay(&policy, crashes) * 2);
         let delay_after_reset = sim.measure_restart_delay(u64::try_from(stable.as_millis()).unwrap() + 1);
         prop_assert_eq!(delay_after_reset, Duration::ZERO, "forgotten after {:?}", stable);
     }
 
-    /// The configured number of missed checks in a row counts as a hang, and one fewer does not. A response resets the count.
+    /// The configured number of missed checks in a row counts as a hang, and one fewer does not. A response resets the
+    /// count.
     #[test]
     fn configured_miss_count_is_a_hang(failures in 1u16..=100) {
         let mut sim = Simulation::with_spec(spec(BackoffPolicy::default(), failures));
@@ -81,7 +84,8 @@ proptest! {
             for _ in 0..misses {
                 sim.send_event(slot0(API), ProcessEvent::LivenessChecked(ProbeResult::NoResponse));
             }
-            let expected = if misses == failures { State::Stopping } else if misses == 0 { State::Ready } else { State::Suspect };
+            let expected =
+                if misses == failures { State::Stopping } else if misses == 0 { State::Ready } else { State::Suspect };
             prop_assert_eq!(sim.state(slot0(API)), expected);
             sim.send_event(slot0(API), ProcessEvent::LivenessChecked(ProbeResult::Responded));
         }
@@ -109,18 +113,23 @@ fn row_20_sigstopped_process_is_not_blamed() {
     }
 }
 
-/// After a reload, the new values apply from the next crash on. Running delays stay as they are, and nothing is restarted.
+/// After a reload, the new values apply from the next crash on. Running delays stay as they are, and nothing is
+/// restarted.
 #[test]
 fn reloaded_policy_applies_immediately() {
     let mut sim = Simulation::new();
     sim.start();
     sim.measure_restart_delay(1);
     let ms = Duration::from_millis;
-    let quick = BackoffPolicy { base: Exact(ms(10)), cap: Exact(ms(20)), jitter: Exact(0.0), ..BackoffPolicy::default() };
+    let quick =
+        BackoffPolicy { base: Exact(ms(10)), cap: Exact(ms(20)), jitter: Exact(0.0), ..BackoffPolicy::default() };
     sim.table.reconfigure(spec(quick, 1), BTreeMap::new());
     sim.tick();
     assert!(sim.live.values().filter(|generation| **generation > 1).count() == 1, "{:?}", sim.live);
-    assert_eq!([sim.measure_restart_delay(1), sim.measure_restart_delay(1), sim.measure_restart_delay(1)], [ms(10), ms(20), ms(20)]);
+    assert_eq!(
+        [sim.measure_restart_delay(1), sim.measure_restart_delay(1), sim.measure_restart_delay(1)],
+        [ms(10), ms(20), ms(20)]
+    );
     sim.send_event(slot0(API), ProcessEvent::LivenessChecked(ProbeResult::NoResponse));
     assert_eq!(sim.state(slot0(API)), State::Stopping);
 }

@@ -1,5 +1,5 @@
-//! Reads the flags of a channel from the backend's response (`docs/protocol/webhooks.md` §6). A response that is not understood counts as no
-//! answer. If it counted as "no flags", a banned channel would be open.
+//! Reads the flags of a channel from the backend's response (`docs/protocol/webhooks.md` §6). A response that is not
+//! understood counts as no answer. If it counted as "no flags", a banned channel would be open.
 
 use serde_json::{Map, Value};
 use wk_proto::cluster::v1::ChannelInfoRow;
@@ -17,15 +17,18 @@ pub(super) struct ChannelFlags {
 }
 
 impl ChannelFlags {
-    /// Whether any flag is set. Only a set flag proves that the backend knows the channel: backends also answer `{"ban": 0}` for unknown channels.
+    /// Whether any flag is set. Only a set flag proves that the backend knows the channel: backends also answer
+    /// `{"ban": 0}` for unknown channels.
     pub(super) fn is_any_set(self) -> bool {
         self.large || self.ban || self.disband
     }
 
-    /// Stores the flags in the row of the channel. `has_members`: whether the backend has returned members, or `None` if it is not asked for them.
+    /// Stores the flags in the row of the channel. `has_members`: whether the backend has returned members, or `None`
+    /// if it is not asked for them.
     ///
-    /// Backends also answer with zeros about channels that they do not know. So a 0 clears no flag if the list of members was empty, and reopens a
-    /// disbanded channel only together with members. It never ends the ban of an operator.
+    /// Backends also answer with zeros about channels that they do not know. So a 0 clears no flag if the list of
+    /// members was empty, and reopens a disbanded channel only together with members. It never ends the ban of an
+    /// operator.
     pub(super) fn apply_to(self, row: &mut ChannelInfoRow, has_members: Option<bool>) {
         let may_clear = self.has_fields && has_members != Some(false);
         row.large = self.large || row.large && !may_clear;
@@ -56,8 +59,8 @@ pub(super) enum FlagsError {
 
 const FLAG_NAMES: [&str; 3] = ["large", "ban", "disband"];
 
-/// Reads a response. A missing flag is 0, and so is every value that can only mean 0. Backends in PHP and Go encode an empty object as an empty list
-/// or null.
+/// Reads a response. A missing flag is 0, and so is every value that can only mean 0. Backends in PHP and Go encode an
+/// empty object as an empty list or null.
 pub(super) fn parse(response: &Value) -> Result<ChannelFlags, FlagsError> {
     let fields = match response {
         Value::Null => return Ok(ChannelFlags::default()),
@@ -69,9 +72,12 @@ pub(super) fn parse(response: &Value) -> Result<ChannelFlags, FlagsError> {
         Value::Bool(_) => return Err(FlagsError::WrongType("true or false")),
     };
     // Many backends wrap every response in `data`.
-    let data =
-        fields.iter().find_map(|(name, value)| value.as_object().filter(|inner| name.eq_ignore_ascii_case("data") && has_flag(inner)));
-    if let Some(data) = data.filter(|_| !has_flag(fields) && !fields.iter().any(|(name, value)| is_error_field(name, value))) {
+    let data = fields.iter().find_map(|(name, value)| {
+        value.as_object().filter(|inner| name.eq_ignore_ascii_case("data") && has_flag(inner))
+    });
+    if let Some(data) =
+        data.filter(|_| !has_flag(fields) && !fields.iter().any(|(name, value)| is_error_field(name, value)))
+    {
         return parse(&Value::Object(data.clone()));
     }
     if !FLAG_NAMES.iter().any(|flag| fields.contains_key(*flag))
@@ -82,18 +88,23 @@ pub(super) fn parse(response: &Value) -> Result<ChannelFlags, FlagsError> {
     if !has_flag(fields)
         && let Some((name, value)) = fields.iter().find(|(name, value)| is_error_field(name, value))
     {
-        return Err(FlagsError::BackendError { name: name.clone(), value: value.to_string().chars().take(40).collect() });
+        return Err(FlagsError::BackendError {
+            name: name.clone(),
+            value: value.to_string().chars().take(40).collect(),
+        });
     }
     let [large, ban, disband] = FLAG_NAMES.map(|name| parse_flag(fields, name));
     Ok(ChannelFlags { large: large?, ban: ban?, disband: disband?, has_fields: !fields.is_empty() })
 }
 
-/// Whether the response reports a failure, which many backends do with status 200. Codes from 0 to 399 do not count as failures: some backends use 1
-/// for success, and a channel may have its own `status` field.
+/// Whether the response reports a failure, which many backends do with status 200. Codes from 0 to 399 do not count as
+/// failures: some backends use 1 for success, and a channel may have its own `status` field.
 fn is_error_field(name: &str, value: &Value) -> bool {
     let code = value.as_i64().or_else(|| value.as_str()?.parse().ok());
     match name.to_ascii_lowercase().as_str() {
-        "error" | "err" => !matches!(value, Value::Null | Value::Bool(false)) && value.as_str() != Some("") && code != Some(0),
+        "error" | "err" => {
+            !matches!(value, Value::Null | Value::Bool(false)) && value.as_str() != Some("") && code != Some(0)
+        }
         "code" | "errcode" | "status" => code.is_some_and(|code| !(0..400).contains(&code)),
         _ => false,
     }
@@ -117,7 +128,12 @@ fn parse_flag(fields: &Map<String, Value>, name: &'static str) -> Result<bool, F
             Value::String(text) if matches!(text.as_str(), "" | "0" | "false") => {}
             _ if key != name => return Err(FlagsError::Misspelled { found: key.clone(), name }),
             value if is_truthy(value) => is_set = true,
-            other => return Err(FlagsError::InvalidFlag { name: key.clone(), value: other.to_string().chars().take(40).collect() }),
+            other => {
+                return Err(FlagsError::InvalidFlag {
+                    name: key.clone(),
+                    value: other.to_string().chars().take(40).collect(),
+                });
+            }
         }
     }
     Ok(is_set)
@@ -138,7 +154,10 @@ mod tests {
         let all_unset = ChannelFlags { has_fields: true, ..ChannelFlags::default() };
         for (response, expected) in [
             (json!({"large": 0, "ban": 1, "disband": 0}), ChannelFlags { ban: true, ..all_unset }),
-            (json!({"disband": true, "name": "team", "owner": {"uid": "ann"}}), ChannelFlags { disband: true, ..all_unset }),
+            (
+                json!({"disband": true, "name": "team", "owner": {"uid": "ann"}}),
+                ChannelFlags { disband: true, ..all_unset },
+            ),
             (json!({"Ban": 0, "large": "0", "disband": null}), all_unset),
             (json!({"ban": false}), all_unset),
             (json!({"ban": "1"}), ChannelFlags { ban: true, ..all_unset }),

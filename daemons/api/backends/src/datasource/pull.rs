@@ -1,8 +1,9 @@
-//! Reads the settings and members of channels from the backend (`datasource.pull`), and stores them as if the backend had sent them.
+//! Reads the settings and members of channels from the backend (`datasource.pull`), and stores them as if the backend
+//! had sent them.
 //!
-//! If a channel is not stored here yet, its messages wait until its data has been read. Messages of known channels do not wait. Only differences are
-//! written, because adding an existing member again would mark all messages as read for this member. The channel's own row is written last: once it
-//! exists, the lists count as complete.
+//! If a channel is not stored here yet, its messages wait until its data has been read. Messages of known channels do
+//! not wait. Only differences are written, because adding an existing member again would mark all messages as read for
+//! this member. The channel's own row is written last: once it exists, the lists count as complete.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,8 +54,8 @@ pub struct PullHandler {
 }
 
 impl PullHandler {
-    /// Accepts a request. If this process has no backend configured, the request is answered at once. This happens only for a moment, while worker
-    /// and api have different configurations.
+    /// Accepts a request. If this process has no backend configured, the request is answered at once. This happens only
+    /// for a moment, while worker and api have different configurations.
     pub fn accept(&self, peer: &Peer, item: &Delivery) {
         let Ok((requester, pull)) = RequestOrigin::decode_pull(peer, item) else {
             tracing::error!(sender = peer.name(), "a request for channel data cannot be decoded");
@@ -83,7 +84,8 @@ pub struct PullWorker {
     last_response: LastResponse,
 }
 
-/// Creates the receiver of requests and, if `datasource.pull` is set, the task that answers them. `last_response` gets the result of each request.
+/// Creates the receiver of requests and, if `datasource.pull` is set, the task that answers them. `last_response` gets
+/// the result of each request.
 ///
 /// # Errors
 /// [`SenderError::Client`].
@@ -117,9 +119,11 @@ impl PullWorker {
         })
     }
 
-    /// Runs until it is dropped. When this process ends, the workers repeat unanswered requests to the next api process.
+    /// Runs until it is dropped. When this process ends, the workers repeat unanswered requests to the next api
+    /// process.
     pub async fn run(mut self, node: Arc<dyn Node>) {
-        let puller = Arc::new(ChannelPuller { client: self.client, kinds: self.kinds, node, last_response: self.last_response });
+        let puller =
+            Arc::new(ChannelPuller { client: self.client, kinds: self.kinds, node, last_response: self.last_response });
         let mut in_flight = JoinSet::new();
         while let Some(pull) = self.rx.recv().await {
             if in_flight.len() >= PULL_CONCURRENCY {
@@ -144,20 +148,29 @@ struct ChannelPuller {
 }
 
 impl ChannelPuller {
-    async fn handle(&self, PendingPull { requester, channel_id, channel_type, .. }: PendingPull, responder: &Responder) {
+    async fn handle(
+        &self,
+        PendingPull { requester, channel_id, channel_type, .. }: PendingPull,
+        responder: &Responder,
+    ) {
         let target = ChannelTarget::new_unvalidated(&channel_id, channel_type);
-        let respond = |requester, pull_outcome| responder.verdicts.send_pull_response(&responder.links, requester, pull_outcome);
+        let respond =
+            |requester, pull_outcome| responder.verdicts.send_pull_response(&responder.links, requester, pull_outcome);
         let pull_outcome = match target.read_info(&*self.node).await {
             Ok(Some(_)) => {
                 respond(requester, PullOutcome::Stored);
-                return drop(self.refresh(target).await.inspect_err(|failure| log_failure(failure, &channel_id, channel_type)));
+                return drop(
+                    self.refresh(target).await.inspect_err(|failure| log_failure(failure, &channel_id, channel_type)),
+                );
             }
             Ok(None) => self.refresh(target).await,
             Err(err) => Err(err.into()),
         };
         respond(
             requester,
-            pull_outcome.inspect_err(|failure| log_failure(failure, &channel_id, channel_type)).unwrap_or(PullOutcome::Failed),
+            pull_outcome
+                .inspect_err(|failure| log_failure(failure, &channel_id, channel_type))
+                .unwrap_or(PullOutcome::Failed),
         );
     }
 
@@ -166,11 +179,15 @@ impl ChannelPuller {
         let result = timeout(PULL_TIMEOUT, self.sync_channel(target)).await.unwrap_or(Err(DatasourceError::Timeout));
         match &result {
             Ok(_) => self.last_response.record_valid(),
-            Err(DatasourceError::InvalidFlags(err)) => self.last_response.record_malformed(&format!("getChannelInfo: {err}")),
+            Err(DatasourceError::InvalidFlags(err)) => {
+                self.last_response.record_malformed(&format!("getChannelInfo: {err}"))
+            }
             Err(failure @ (DatasourceError::Json(_) | DatasourceError::TooLarge)) => {
                 self.last_response.record_malformed(&failure.to_string())
             }
-            Err(DatasourceError::Http(_) | DatasourceError::Status(_) | DatasourceError::Timeout) => self.last_response.record_missing(),
+            Err(DatasourceError::Http(_) | DatasourceError::Status(_) | DatasourceError::Timeout) => {
+                self.last_response.record_missing()
+            }
             // The node itself has failed.
             Err(DatasourceError::Api(_) | DatasourceError::Storage(_)) => {}
         }
@@ -191,12 +208,13 @@ impl ChannelPuller {
             (PullKind::Blacklist, "getBlacklist", List::Deny),
             (PullKind::Whitelist, "getWhitelist", List::Allow),
         ];
-        // An empty blacklist or whitelist removes members only if the backend has just returned subscribers. Backends also send empty lists for
-        // channels that they do not know. An empty list of subscribers never removes anybody.
+        // An empty blacklist or whitelist removes members only if the backend has just returned subscribers. Backends
+        // also send empty lists for channels that they do not know. An empty list of subscribers never removes anybody.
         let (mut has_members, mut is_known) = (false, old.is_some() || flags.is_any_set());
         for (_, cmd, list) in lists.into_iter().filter(|(kind, ..)| self.kinds.contains(kind)) {
             // Read the stored list first, so that a change that the backend sends meanwhile is not undone.
-            let stored = read_list(node, list, target.id(), target.kind(), INTERNAL).await.map_err(DatasourceError::Api)?;
+            let stored =
+                read_list(node, list, target.id(), target.kind(), INTERNAL).await.map_err(DatasourceError::Api)?;
             let stored: BTreeSet<String> = stored.into_iter().map(|member| member.uid).collect();
             let remote = self.client.fetch_uids(cmd, params()).await?;
             is_known |= !remote.is_empty();
@@ -223,7 +241,8 @@ impl ChannelPuller {
 fn log_failure(failure: &DatasourceError, channel_id: &str, channel_type: u8) {
     if let Some(suppressed) = FAILURE_LOG_LIMIT.check() {
         let cause = std::error::Error::source(failure).map(ToString::to_string);
-        tracing::warn!(%failure, cause, channel_id, channel_type, suppressed, "rows were not read from the datasource (datasource.pull)");
+        tracing::warn!(%failure, cause, channel_id, channel_type, suppressed,
+            "rows were not read from the datasource (datasource.pull)");
     }
 }
 
@@ -246,10 +265,20 @@ mod tests {
             let response = shared.lock()[request["cmd"].as_str().unwrap()].to_string();
             async move { response }
         };
-        tokio::spawn(axum::serve(listener, axum::Router::new().route("/", axum::routing::post(response))).into_future());
+        tokio::spawn(
+            axum::serve(listener, axum::Router::new().route("/", axum::routing::post(response))).into_future(),
+        );
         let kinds = vec![PullKind::ChannelInfo, PullKind::Subscribers, PullKind::Blacklist, PullKind::Whitelist];
         let node = Arc::clone(cluster) as Arc<dyn Node>;
-        (ChannelPuller { client: DatasourceClient::new(&url).unwrap(), kinds, node, last_response: LastResponse::default() }, responses)
+        (
+            ChannelPuller {
+                client: DatasourceClient::new(&url).unwrap(),
+                kinds,
+                node,
+                last_response: LastResponse::default(),
+            },
+            responses,
+        )
     }
 
     #[tokio::test]
@@ -258,7 +287,8 @@ mod tests {
         let (puller, responses) = start_puller(&cluster).await;
         let team = ChannelTarget::new_unvalidated("team", 2);
         let pull_with = async |subscribers: Value, denied: Value, info: Value| {
-            *responses.lock() = json!({"getSubscribers": subscribers, "getBlacklist": denied, "getWhitelist": [], "getChannelInfo": info});
+            *responses.lock() = json!({"getSubscribers": subscribers, "getBlacklist": denied, "getWhitelist": [],
+                "getChannelInfo": info});
             puller.refresh(team).await.unwrap();
             let mut lists = Vec::new();
             for list in [List::Subscribers, List::Deny] {
@@ -270,7 +300,11 @@ mod tests {
         let unchanged = ("ann ben, eve".to_owned(), true);
         assert_eq!(pull_with(json!(["ann", "ben"]), json!(["eve"]), json!({"ban": 1})).await, unchanged);
         for empty in [json!([]), json!(null), json!([""])] {
-            assert_eq!(pull_with(empty.clone(), json!([]), json!({})).await, unchanged, "{empty}: a backend that has lost its database");
+            assert_eq!(
+                pull_with(empty.clone(), json!([]), json!({})).await,
+                unchanged,
+                "{empty}: a backend that has lost its database"
+            );
         }
         assert_eq!(
             pull_with(json!(["ann"]), json!([]), json!({"ban": 0})).await,
@@ -298,16 +332,23 @@ mod tests {
         let (puller, responses) = start_puller(&cluster).await;
         let team = ChannelTarget::new_unvalidated("team", 2);
         let pull_with = async |subscribers: Value, info: Value| {
-            *responses.lock() = json!({"getSubscribers": subscribers, "getBlacklist": [], "getWhitelist": [], "getChannelInfo": info});
+            *responses.lock() =
+                json!({"getSubscribers": subscribers, "getBlacklist": [], "getWhitelist": [], "getChannelInfo": info});
             puller.refresh(team).await.unwrap()
         };
         let unset = json!({"large": 0, "ban": 0, "disband": 0});
         assert_eq!(pull_with(json!([]), unset.clone()).await, PullOutcome::NotFound);
         assert_eq!(team.read_info(&*cluster).await.unwrap(), None, "it is asked again soon");
 
-        let restriction = Some(wk_proto::cluster::v1::Bar { reason: "spam".into(), by: "ann".into(), ..Default::default() });
-        let closed =
-            wk_proto::cluster::v1::ChannelInfoRow { ban: true, disband: true, large: true, banned: restriction, ..Default::default() };
+        let restriction =
+            Some(wk_proto::cluster::v1::Bar { reason: "spam".into(), by: "ann".into(), ..Default::default() });
+        let closed = wk_proto::cluster::v1::ChannelInfoRow {
+            ban: true,
+            disband: true,
+            large: true,
+            banned: restriction,
+            ..Default::default()
+        };
         team.submit(&*cluster, vec![team.put_command(&closed)]).await.unwrap();
         for info in [unset.clone(), json!({"ban": 0}), json!({"name": "team"})] {
             assert_eq!(pull_with(json!([]), info.clone()).await, PullOutcome::Stored);
@@ -321,7 +362,9 @@ mod tests {
         // A backend that is only asked for the flags lifts its own bans, but not those of operators.
         let puller = ChannelPuller { kinds: vec![PullKind::ChannelInfo], ..puller };
         *responses.lock() = json!({"getChannelInfo": unset});
-        for (row, is_banned) in [(closed.clone(), true), (wk_proto::cluster::v1::ChannelInfoRow { banned: None, ..closed }, false)] {
+        for (row, is_banned) in
+            [(closed.clone(), true), (wk_proto::cluster::v1::ChannelInfoRow { banned: None, ..closed }, false)]
+        {
             team.submit(&*cluster, vec![team.put_command(&row)]).await.unwrap();
             puller.refresh(team).await.unwrap();
             let row = team.read_info(&*cluster).await.unwrap().unwrap();

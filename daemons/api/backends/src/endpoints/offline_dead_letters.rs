@@ -1,4 +1,5 @@
-//! Keeps dead letters of `msg.offline` current. They store the body of their request, whose message may have been edited, deleted or read since.
+//! Keeps dead letters of `msg.offline` current. They store the body of their request, whose message may have been
+//! edited, deleted or read since.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -40,24 +41,38 @@ impl OfflineNotice {
         serde_json::from_reader(GzDecoder::new(&compressed[..])).unwrap_or_else(|_| self.to_uids.clone())
     }
 
-    /// Finds the log of the message. The body does not tell a command of a backend from a client's message with the same flag.
+    /// Finds the log of the message. The body does not tell a command of a backend from a client's message with the
+    /// same flag.
     async fn find_log(&self, dead_letters: &dyn DeadLetterStore) -> Result<pb::ChannelRef, CallError> {
-        let log_for = |is_command| resolve_log(ChannelType(self.channel_type), &self.channel_id, &self.from_uid, is_command);
+        let log_for =
+            |is_command| resolve_log(ChannelType(self.channel_type), &self.channel_id, &self.from_uid, is_command);
         if self.header.sync_once == 0 {
             return Ok(log_for(false));
         }
-        let request = pb::FindRequest { channel: Some(log_for(true)), message_ids: vec![self.message_id], ..pb::FindRequest::default() };
+        let request = pb::FindRequest {
+            channel: Some(log_for(true)),
+            message_ids: vec![self.message_id],
+            ..pb::FindRequest::default()
+        };
         Ok(log_for(!dead_letters.find_messages(request).await?.records.is_empty()))
     }
 }
 
-/// Returns the body of a dead letter as it must be sent now. `None`: nothing is left to send. Bodies of other events stay as they are.
-pub(super) async fn refresh_body(dead_letters: &dyn DeadLetterStore, event: &str, body: &[u8]) -> Result<Option<Vec<u8>>, CallError> {
+/// Returns the body of a dead letter as it must be sent now. `None`: nothing is left to send. Bodies of other events
+/// stay as they are.
+pub(super) async fn refresh_body(
+    dead_letters: &dyn DeadLetterStore,
+    event: &str,
+    body: &[u8],
+) -> Result<Option<Vec<u8>>, CallError> {
     let unchanged = || Ok(Some(body.to_vec()));
-    let Some(mut json) = serde_json::from_slice::<Value>(body).ok().filter(|_| event == MSG_OFFLINE) else { return unchanged() };
+    let Some(mut json) = serde_json::from_slice::<Value>(body).ok().filter(|_| event == MSG_OFFLINE) else {
+        return unchanged();
+    };
     // A dead letter has one message, which is in an array if the endpoint takes batches.
     let fields = if json.is_array() { json.get_mut(0) } else { Some(&mut json) };
-    let Some((notice, fields)) = fields.and_then(|fields| Some((OfflineNotice::deserialize(&*fields).ok()?, fields))) else {
+    let Some((notice, fields)) = fields.and_then(|fields| Some((OfflineNotice::deserialize(&*fields).ok()?, fields)))
+    else {
         return unchanged();
     };
     let mut receivers = notice.receivers();
@@ -67,7 +82,9 @@ pub(super) async fn refresh_body(dead_letters: &dyn DeadLetterStore, event: &str
         version: 0,
         receivers: receivers.clone(),
     };
-    let Some(current) = dead_letters.current_versions(&[query]).await?.pop().filter(|current| *current != pb::Current::default()) else {
+    let Some(current) =
+        dead_letters.current_versions(&[query]).await?.pop().filter(|current| *current != pb::Current::default())
+    else {
         return unchanged();
     };
     if current.deleted || current.readers.len() == receivers.len() {

@@ -25,17 +25,22 @@ pub(super) struct DeadLetterResender<'a> {
 impl Resender for DeadLetterResender<'_> {
     async fn send(&self, dead_letter: &cluster::DeadLetter) -> Result<ResendOutcome, CallError> {
         let (body, for_agent) = match &dead_letter.what {
-            Some(What::Body(body)) => match offline_dead_letters::refresh_body(self.dead_letters, &dead_letter.event, body).await? {
-                Some(body) => (body.into(), false),
-                None => return Ok(ResendOutcome::Obsolete),
-            },
-            Some(What::Message(position)) => match message_body(self.dead_letters, position, dead_letter.event == MSG_UPDATED).await? {
-                Some(found) => found,
-                None => return Ok(ResendOutcome::Obsolete),
-            },
+            Some(What::Body(body)) => {
+                match offline_dead_letters::refresh_body(self.dead_letters, &dead_letter.event, body).await? {
+                    Some(body) => (body.into(), false),
+                    None => return Ok(ResendOutcome::Obsolete),
+                }
+            }
+            Some(What::Message(position)) => {
+                match message_body(self.dead_letters, position, dead_letter.event == MSG_UPDATED).await? {
+                    Some(found) => found,
+                    None => return Ok(ResendOutcome::Obsolete),
+                }
+            }
             Some(What::Passed(_)) | None => {
                 return Ok(ResendOutcome::Refused(
-                    "these messages were passed over together: your backend can read them with /channel/messagesync".into(),
+                    "these messages were passed over together: your backend can read them with /channel/messagesync"
+                        .into(),
                 ));
             }
         };
@@ -47,18 +52,25 @@ impl Resender for DeadLetterResender<'_> {
     }
 }
 
-/// Builds the body for a message. Also returns true if the message is in an agent channel. `None`: the message has been deleted.
+/// Builds the body for a message. Also returns true if the message is in an agent channel. `None`: the message has been
+/// deleted.
 async fn message_body(
     dead_letters: &dyn DeadLetterStore,
     position: &cluster::Position,
     is_update: bool,
 ) -> Result<Option<(Bytes, bool)>, CallError> {
     let found = dead_letters
-        .find_messages(cluster::FindRequest { channel: position.channel.clone(), seqs: vec![position.seq], ..Default::default() })
+        .find_messages(cluster::FindRequest {
+            channel: position.channel.clone(),
+            seqs: vec![position.seq],
+            ..Default::default()
+        })
         .await?;
     let channel = position.channel.clone().unwrap_or_default();
     let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-    let Some(stored_message) = StoredMessage::read_all(&found.records).unwrap_or_default().pop() else { return Ok(None) };
+    let Some(stored_message) = StoredMessage::read_all(&found.records).unwrap_or_default().pop() else {
+        return Ok(None);
+    };
     let change = match stored_message.last_edit.map(|last_edit| last_edit.change) {
         _ if !is_update => MessageChange::Unspecified,
         Some(MessageChange::Unspecified) => MessageChange::BackendEdit,
@@ -66,5 +78,6 @@ async fn message_body(
         // Only the end of a stream is reported without an edit.
         None => MessageChange::StreamEnd,
     };
-    Ok(encode_message(&channel, &stored_message, change).map(|json| ([b"[", &json[..], b"]"].concat().into(), kind == ChannelType::AGENT)))
+    Ok(encode_message(&channel, &stored_message, change)
+        .map(|json| ([b"[", &json[..], b"]"].concat().into(), kind == ChannelType::AGENT)))
 }

@@ -24,8 +24,8 @@ use super::{Endpoints, offline_dead_letters};
 #[derive(Clone, Default)]
 pub struct EndpointService {
     state: Arc<OnceLock<ServiceState>>,
-    /// Audit log for the actions of operators. `None` for calls from the manager's pages, which record the action themselves, with the operator's
-    /// name.
+    /// Audit log for the actions of operators. `None` for calls from the manager's pages, which record the action
+    /// themselves, with the operator's name.
     audit_log: Option<AuditLog>,
 }
 
@@ -92,7 +92,8 @@ impl Webhooks for EndpointService {
             let count_request = cluster::DeadRequest { endpoint: endpoint.name.clone(), after: None, limit: 0 };
             endpoint.dead = match state.dead_letters.read(count_request).await {
                 Ok(reply) => reply.count,
-                // For 10 minutes after an upgrade from a release without dead letters, the cluster refuses this request.
+                // For 10 minutes after an upgrade from a release without dead letters, the cluster refuses this
+                // request.
                 Err(err) if err.code() == Code::NotReady => 0,
                 Err(err) => return Err(to_status(err)),
             };
@@ -131,11 +132,15 @@ impl Webhooks for EndpointService {
     async fn retry_dead(&self, request: Request<pb::RetryDeadRequest>) -> Result<Response<pb::RetryDeadReply>, Status> {
         let request = request.into_inner();
         let (state, name) = (self.state_for(&request.name)?, request.name.clone());
-        let resender = DeadLetterResender { endpoints: &*state.endpoints, dead_letters: &*state.dead_letters, name: &name };
+        let resender =
+            DeadLetterResender { endpoints: &*state.endpoints, dead_letters: &*state.dead_letters, name: &name };
         dead_letters::retry(&*state.dead_letters, &resender, request).await.map(Response::new).map_err(to_status)
     }
 
-    async fn forget_dead(&self, request: Request<pb::ForgetDeadRequest>) -> Result<Response<pb::ForgetDeadReply>, Status> {
+    async fn forget_dead(
+        &self,
+        request: Request<pb::ForgetDeadRequest>,
+    ) -> Result<Response<pb::ForgetDeadReply>, Status> {
         let (state, request) = (self.state()?, request.into_inner());
         let count = dead_letters::delete(&*state.dead_letters, &request).await.map_err(to_status)?;
         if count == 0 {
@@ -162,7 +167,10 @@ impl Webhooks for EndpointService {
         Ok(Response::new(reply))
     }
 
-    async fn deliveries(&self, request: Request<pb::DeliveriesRequest>) -> Result<Response<pb::DeliveriesReply>, Status> {
+    async fn deliveries(
+        &self,
+        request: Request<pb::DeliveriesRequest>,
+    ) -> Result<Response<pb::DeliveriesReply>, Status> {
         let name = request.into_inner().name;
         Ok(Response::new(pb::DeliveriesReply { deliveries: self.state_for(&name)?.endpoints.deliveries(&name) }))
     }

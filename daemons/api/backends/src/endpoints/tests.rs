@@ -67,20 +67,32 @@ impl DeadLetterStore for FakeDeadLetterStore {
     async fn read(&self, request: cluster::DeadRequest) -> Result<cluster::DeadReply, CallError> {
         let dead_letters = self.dead_letters.lock();
         let after = request.after.map_or((0, 0), |key| (key.time_ms, key.number));
-        let remaining: Vec<_> = dead_letters.iter().filter(|(key, _)| **key > after).map(|(_, dead_letter)| dead_letter.clone()).collect();
+        let remaining: Vec<_> =
+            dead_letters.iter().filter(|(key, _)| **key > after).map(|(_, dead_letter)| dead_letter.clone()).collect();
         let limit = usize::try_from(request.limit).unwrap();
         let count = if request.endpoint == "crm" { dead_letters.len() as u64 } else { 0 };
-        Ok(cluster::DeadReply { more: remaining.len() > limit, letters: remaining.into_iter().take(limit).collect(), count, bytes: 0 })
+        Ok(cluster::DeadReply {
+            more: remaining.len() > limit,
+            letters: remaining.into_iter().take(limit).collect(),
+            count,
+            bytes: 0,
+        })
     }
 
     async fn put(&self, dead_letters: Vec<cluster::DeadLetter>) -> Result<(), CallError> {
-        let key_of = |dead_letter: &cluster::DeadLetter| dead_letter.key.as_ref().map_or((0, 0), |key| (key.time_ms, key.number));
-        self.dead_letters.lock().extend(dead_letters.into_iter().map(|dead_letter| (key_of(&dead_letter), dead_letter)));
+        let key_of = |dead_letter: &cluster::DeadLetter| {
+            dead_letter.key.as_ref().map_or((0, 0), |key| (key.time_ms, key.number))
+        };
+        self.dead_letters
+            .lock()
+            .extend(dead_letters.into_iter().map(|dead_letter| (key_of(&dead_letter), dead_letter)));
         Ok(())
     }
 
     async fn remove(&self, keys: &[cluster::DeadKey]) -> Result<(), CallError> {
-        self.dead_letters.lock().retain(|stored_key, _| !keys.iter().any(|key| (key.time_ms, key.number) == *stored_key));
+        self.dead_letters
+            .lock()
+            .retain(|stored_key, _| !keys.iter().any(|key| (key.time_ms, key.number) == *stored_key));
         Ok(())
     }
 
@@ -107,14 +119,23 @@ impl DeadLetterStore for FakeDeadLetterStore {
 
 fn dead_letter(time_ms: u64, content: What) -> cluster::DeadLetter {
     let key = Some(cluster::DeadKey { endpoint: "crm".into(), time_ms, number: 0 });
-    cluster::DeadLetter { key, event: "msg.notify".into(), reason: "400".into(), attempts: 5, given_up_ms: 1, what: Some(content) }
+    cluster::DeadLetter {
+        key,
+        event: "msg.notify".into(),
+        reason: "400".into(),
+        attempts: 5,
+        given_up_ms: 1,
+        what: Some(content),
+    }
 }
 
 fn message_at(seq: u32) -> What {
     What::Message(cluster::Position { channel: Some(cluster::ChannelRef { id: "g".into(), r#type: 2 }), seq })
 }
 
-async fn start_service(dead_letters: Vec<cluster::DeadLetter>) -> (EndpointService, Arc<FakeEndpoints>, Arc<FakeDeadLetterStore>) {
+async fn start_service(
+    dead_letters: Vec<cluster::DeadLetter>,
+) -> (EndpointService, Arc<FakeEndpoints>, Arc<FakeDeadLetterStore>) {
     let backend = Arc::<FakeEndpoints>::default();
     let store = Arc::<FakeDeadLetterStore>::default();
     let service = EndpointService::default();
@@ -139,7 +160,12 @@ async fn accepted_dead_letters_are_removed() {
     ];
     let (service, backend, store) = start_service(dead_letters).await;
     let reply = retry(&service, None).await;
-    assert_eq!((reply.taken, reply.gone, reply.refused, reply.next, reply.down), (2, 1, 1, None, false), "{}", reply.error);
+    assert_eq!(
+        (reply.taken, reply.gone, reply.refused, reply.next, reply.down),
+        (2, 1, 1, None, false),
+        "{}",
+        reply.error
+    );
     let received = backend.received.lock().clone();
     assert!(received[0].1.starts_with("[{") && received[0].1.contains(r#""message_seq":7"#), "{received:?}");
     assert_eq!(received[1], ("msg.notify".into(), "{}".into(), false));
@@ -151,7 +177,8 @@ async fn accepted_dead_letters_are_removed() {
 
 #[tokio::test]
 async fn wkctl_actions_are_recorded_in_the_audit_log() {
-    let (folder, (service, ..)) = (tempfile::tempdir().unwrap(), start_service(vec![dead_letter(1, message_at(7))]).await);
+    let (folder, (service, ..)) =
+        (tempfile::tempdir().unwrap(), start_service(vec![dead_letter(1, message_at(7))]).await);
     let audit_log = AuditLog::open(folder.path(), |_| String::new());
     let audited = service.clone().with_audit_log(audit_log.clone());
     let name = || "crm".to_owned();
@@ -161,7 +188,11 @@ async fn wkctl_actions_are_recorded_in_the_audit_log() {
         service.forget_dead(Request::new(pb::ForgetDeadRequest { name: name(), upto: None })).await.unwrap();
         assert!(service.skip(Request::new(pb::SkipRequest { name: "cmr".into() })).await.is_err());
     }
-    let entries: Vec<_> = audit_log.read(|_| true, i64::MAX, 9).into_iter().map(|entry| (entry.who, entry.action, entry.result)).collect();
+    let entries: Vec<_> = audit_log
+        .read(|_| true, i64::MAX, 9)
+        .into_iter()
+        .map(|entry| (entry.who, entry.action, entry.result))
+        .collect();
     let webhook = || "crm".into();
     let entry = |action, result: &str| ("wkctl".to_owned(), Some(action), result.to_owned());
     let expected = [
@@ -179,8 +210,12 @@ async fn retry_keeps_refused_letters_and_stops_when_down() {
     backend.failures.lock().extend([FailureKind::Refused, FailureKind::Unavailable]);
     let reply = retry(&service, None).await;
     assert_eq!((reply.taken, reply.refused, reply.down, reply.error.as_str()), (0, 1, true, "Unavailable"));
-    let attempts: Vec<_> =
-        store.dead_letters.lock().values().map(|dead_letter| (dead_letter.attempts, dead_letter.reason.clone())).collect();
+    let attempts: Vec<_> = store
+        .dead_letters
+        .lock()
+        .values()
+        .map(|dead_letter| (dead_letter.attempts, dead_letter.reason.clone()))
+        .collect();
     assert_eq!(attempts[..2], [(6, "Refused".into()), (5, "400".into())]);
     assert_eq!((retry(&service, None).await.taken, store.dead_letters.lock().len()), (4, 0));
 }
@@ -188,7 +223,8 @@ async fn retry_keeps_refused_letters_and_stops_when_down() {
 #[tokio::test(start_paused = true)]
 async fn retry_pages_through_many_dead_letters() {
     let count = u64::from(wk_journal::limits::DEAD_LETTER_PAGE_SIZE) + 5;
-    let (service, backend, store) = start_service((1..=count).map(|time_ms| dead_letter(time_ms, What::Body(Vec::new()))).collect()).await;
+    let (service, backend, store) =
+        start_service((1..=count).map(|time_ms| dead_letter(time_ms, What::Body(Vec::new()))).collect()).await;
     backend.failures.lock().push_back(FailureKind::Refused);
     let first = retry(&service, None).await;
     assert!(first.next.is_some());
@@ -202,7 +238,10 @@ async fn unknown_endpoint_error_lists_configured_names() {
     let (service, backend, _) = start_service(vec![dead_letter(1, message_at(7))]).await;
     let test = |name: &str| service.test(Request::new(pb::TestRequest { name: name.into() }));
     let unknown = test("cmr").await.unwrap_err();
-    assert_eq!((unknown.code(), unknown.message()), (tonic::Code::NotFound, r#"there is no webhook "cmr"; there are crm, default"#));
+    assert_eq!(
+        (unknown.code(), unknown.message()),
+        (tonic::Code::NotFound, r#"there is no webhook "cmr"; there are crm, default"#)
+    );
     assert!(test("crm").await.unwrap().into_inner().taken);
     assert_eq!(backend.received.lock()[0], ("msg.notify".into(), "[]".into(), false));
     let listed = service.list(Request::new(pb::ListRequest {})).await.unwrap().into_inner().endpoints;

@@ -32,7 +32,12 @@ pub(super) struct HookClient {
 
 impl HookClient {
     /// Creates a client for this URL. `last_response` gets the result of each request.
-    pub(super) fn new(url: String, timeout: Duration, keys: &[Vec<u8>], last_response: LastResponse) -> Result<Self, SenderError> {
+    pub(super) fn new(
+        url: String,
+        timeout: Duration,
+        keys: &[Vec<u8>],
+        last_response: LastResponse,
+    ) -> Result<Self, SenderError> {
         let signer = Signer::new(keys);
         Ok(Self { http: pooled_client(&[&url], &signer)?, url, timeout, signer, last_response })
     }
@@ -40,23 +45,34 @@ impl HookClient {
     /// Asks about messages, and returns one response for each. `None`: there was no response in time.
     pub(super) async fn check(&self, checks: &[PendingCheck]) -> Vec<Option<Decision>> {
         let deadline = checks.iter().map(|check| check.deadline).chain([Instant::now() + self.timeout]).min();
-        let requests: Vec<HookRequest<'_>> = checks.iter().filter_map(|check| HookRequest::decode(&check.body).ok()).collect();
+        let requests: Vec<HookRequest<'_>> =
+            checks.iter().filter_map(|check| HookRequest::decode(&check.body).ok()).collect();
         let decisions = self.check_until(&requests, deadline.unwrap_or_else(Instant::now)).await;
-        // The hook counts as working if it answered for all messages, or if it answered for some and the rest only timed out or lost their
-        // connection.
-        if decisions.iter().all(Option::is_some) || self.last_response.is_missing() && decisions.iter().any(Option::is_some) {
+        // The hook counts as working if it answered for all messages, or if it answered for some and the rest only
+        // timed out or lost their connection.
+        if decisions.iter().all(Option::is_some)
+            || self.last_response.is_missing() && decisions.iter().any(Option::is_some)
+        {
             self.last_response.record_valid();
         }
         decisions
     }
 
-    fn check_until<'a>(&'a self, requests: &'a [HookRequest<'a>], deadline: Instant) -> BoxFuture<'a, Vec<Option<Decision>>> {
+    fn check_until<'a>(
+        &'a self,
+        requests: &'a [HookRequest<'a>],
+        deadline: Instant,
+    ) -> BoxFuture<'a, Vec<Option<Decision>>> {
         Box::pin(async move {
             match self.post_with_retry(requests, deadline).await {
-                Ok(outcome) => outcome.into_iter().map(|outcome| outcome.map_err(|fault| self.report_failure(&fault, 1)).ok()).collect(),
+                Ok(outcome) => outcome
+                    .into_iter()
+                    .map(|outcome| outcome.map_err(|fault| self.report_failure(&fault, 1)).ok())
+                    .collect(),
                 Err(fault) if requests.len() > 1 && fault.may_be_message_specific() => {
                     let (left, right) = requests.split_at(requests.len() / 2);
-                    let (mut outcome, rest) = join(self.check_until(left, deadline), self.check_until(right, deadline)).await;
+                    let (mut outcome, rest) =
+                        join(self.check_until(left, deadline), self.check_until(right, deadline)).await;
                     outcome.extend(rest);
                     outcome
                 }
@@ -68,8 +84,8 @@ impl HookClient {
         })
     }
 
-    /// Sends a request. Retries until the deadline while the backend cannot be reached, and once after a broken connection: the backend may be
-    /// restarting.
+    /// Sends a request. Retries until the deadline while the backend cannot be reached, and once after a broken
+    /// connection: the backend may be restarting.
     async fn post_with_retry(
         &self,
         requests: &[HookRequest<'_>],
@@ -83,7 +99,8 @@ impl HookClient {
                 Ok(Err(fault)) => fault,
                 Err(_) => return Err(HookFault::Timeout),
             };
-            let should_retry = matches!(&fault, HookFault::Http(err) if err.is_connect() || !std::mem::replace(&mut has_retried, true));
+            let should_retry = matches!(&fault,
+                HookFault::Http(err) if err.is_connect() || !std::mem::replace(&mut has_retried, true));
             let retry_at = Instant::now() + HOOK_RETRY_DELAY;
             if !should_retry || retry_at >= deadline {
                 return Err(fault);
@@ -121,7 +138,8 @@ impl HookClient {
         }
         if let Some(suppressed) = FAILURE_LOG_LIMIT.check() {
             let cause = std::error::Error::source(fault).map(ToString::to_string);
-            tracing::warn!(%fault, cause, messages, suppressed, "hooks.beforeSend gave no usable answer: hooks.beforeSend.onTimeout decides");
+            tracing::warn!(%fault, cause, messages, suppressed,
+                "hooks.beforeSend gave no usable answer: hooks.beforeSend.onTimeout decides");
         }
     }
 }

@@ -65,7 +65,8 @@ impl HookFault {
 /// Encodes the messages for the backend.
 pub(super) fn encode_request(requests: &[HookRequest<'_>], now_s: i64) -> Bytes {
     let to_dto = |request: &HookRequest<'_>| {
-        let stored_message = StoredMessage { message_seq: 0, timestamp_s: now_s, message: request.message, last_edit: None };
+        let stored_message =
+            StoredMessage { message_seq: 0, timestamp_s: now_s, message: request.message, last_edit: None };
         MessageResp::from_stored_verbatim(request.channel_id, request.channel_type, &stored_message)
     };
     // Cannot fail: numbers and texts always have a JSON form.
@@ -86,7 +87,10 @@ fn decode_decision(response: &Value) -> Result<Decision, HookFault> {
     // Some languages write their keys with capital letters.
     let field = |name: &str| {
         let fields = response.as_object()?.iter();
-        fields.filter(|(_, value)| !value.is_null()).find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value)
+        fields
+            .filter(|(_, value)| !value.is_null())
+            .find(|(key, _)| key.eq_ignore_ascii_case(name))
+            .map(|(_, value)| value)
     };
     // A misspelled field must not let a message pass. Other unknown fields are ignored.
     let misspelling_of = |name: &'static str, is_plausible: fn(&Value) -> bool| {
@@ -141,14 +145,17 @@ mod tests {
         let conn = ConnId(1);
         let device = Device::default();
         let channel_type = ChannelType::PERSON;
-        let request = HookRequest { request_id: 1, deadline_ms: 2, conn, device, channel_type, channel_id: "ben", message };
+        let request =
+            HookRequest { request_id: 1, deadline_ms: 2, conn, device, channel_type, channel_id: "ben", message };
         let expected = r#"[{"header":{"no_persist":0,"red_dot":1,"sync_once":0},"setting":0,"message_id":7,"message_idstr":"7","client_msg_no":"n1","message_seq":0,"from_uid":"ann","channel_id":"ben","channel_type":1,"expire":0,"timestamp":1700000000,"payload":"aGk="}]"#;
         assert_eq!(encode_request(&[request], 1_700_000_000), expected);
     }
 
     #[test]
     fn decodes_valid_decisions_and_rejects_invalid_ones() {
-        let decode_one = |response: &str| decode_response(format!("\u{feff}[{response}]").as_bytes(), 1).expect("an array").remove(0);
+        let decode_one = |response: &str| {
+            decode_response(format!("\u{feff}[{response}]").as_bytes(), 1).expect("an array").remove(0)
+        };
         for (response, expected) in [
             (r#"{"allow":true}"#, Decision::Allow),
             (r#"{"Allow":1,"payload":null,"note":"fine"}"#, Decision::Allow),
@@ -184,18 +191,27 @@ mod tests {
             (r#"{"alow":false}"#, r#"unknown field "alow", expected "allow""#),
             (r#"{"allow":true,"pay_load":"aG8="}"#, r#"unknown field "pay_load", expected "payload""#),
         ] {
-            let fault = decode_response(format!("[{response}]").as_bytes(), 1).expect("an array").remove(0).expect_err("a slip");
+            let fault = decode_response(format!("[{response}]").as_bytes(), 1)
+                .expect("an array")
+                .remove(0)
+                .expect_err("a slip");
             assert_eq!(fault.to_string(), expected);
         }
     }
 
     #[test]
     fn response_needs_one_entry_per_message() {
-        for (response, messages) in [("", 1), ("ok", 1), (r#"{"allow":true}"#, 1), ("[]", 1), (r#"[{"allow":true}]"#, 2), ("[1,2]", 1)] {
+        for (response, messages) in
+            [("", 1), ("ok", 1), (r#"{"allow":true}"#, 1), ("[]", 1), (r#"[{"allow":true}]"#, 2), ("[1,2]", 1)]
+        {
             assert!(decode_response(response.as_bytes(), messages).is_err(), "{response}");
         }
         assert_eq!(
-            decode_response(r#"[{"allow":true},7]"#.as_bytes(), 2).expect("an array").iter().filter(|decision| decision.is_ok()).count(),
+            decode_response(r#"[{"allow":true},7]"#.as_bytes(), 2)
+                .expect("an array")
+                .iter()
+                .filter(|decision| decision.is_ok())
+                .count(),
             1
         );
     }

@@ -57,7 +57,11 @@ struct Backlog {
 impl Backlog {
     fn merge(self, other: Self) -> Self {
         let oldest = [self.oldest_ms, other.oldest_ms].into_iter().filter(|oldest| *oldest > 0).min();
-        Self { events: self.events + other.events, notices: self.notices + other.notices, oldest_ms: oldest.unwrap_or(0) }
+        Self {
+            events: self.events + other.events,
+            notices: self.notices + other.notices,
+            oldest_ms: oldest.unwrap_or(0),
+        }
     }
 }
 
@@ -92,10 +96,12 @@ impl RunningWebhooks {
             for (index, running) in self.endpoints.iter().enumerate() {
                 let oldest_message_ms = running.live.as_ref().map_or(0, |live| secs_to_ms(live.oldest_timestamp_s()));
                 let journal = Backlog { oldest_ms: oldest_message_ms, ..Backlog::default() };
-                let backlog = self.notice_backlog(&running.endpoint).await.map_or(journal, |notices| notices.merge(journal));
+                let backlog =
+                    self.notice_backlog(&running.endpoint).await.map_or(journal, |notices| notices.merge(journal));
                 let lag_ms = if backlog.oldest_ms == 0 { 0 } else { now_ms().saturating_sub(backlog.oldest_ms) };
                 self.ctx.gauges.lag_seconds.at(index).set(i64::try_from(lag_ms / 1_000).unwrap_or(i64::MAX));
-                // For 10 minutes after an upgrade from a release without dead letters this call is refused. The gauge then keeps its value.
+                // For 10 minutes after an upgrade from a release without dead letters this call is refused. The gauge
+                // then keeps its value.
                 if let Ok(dead_letters) = self.ctx.cluster.dead_letters(running.endpoint.name(), None, 0).await {
                     self.ctx.gauges.dead_letters.at(index).set(i64::try_from(dead_letters.count).unwrap_or(i64::MAX));
                 }
@@ -106,19 +112,26 @@ impl RunningWebhooks {
     /// Counts the notices in the spool. The number is estimated from the oldest rows.
     async fn notice_backlog(&self, endpoint: &Endpoint) -> Result<Backlog, CallError> {
         let (identity, mut total) = (self.ctx.identity, Backlog::default());
-        for (event, is_subscribed) in
-            [(MSG_OFFLINE, endpoint.settings.wants_offline), (USER_ONLINE_STATUS, endpoint.settings.wants_online_status)]
-        {
+        for (event, is_subscribed) in [
+            (MSG_OFFLINE, endpoint.settings.wants_offline),
+            (USER_ONLINE_STATUS, endpoint.settings.wants_online_status),
+        ] {
             if !is_subscribed {
                 continue;
             }
-            let spool = Spool::new(self.ctx.cluster.clone(), endpoint.name(), event, identity.node, identity.incarnation);
+            let spool =
+                Spool::new(self.ctx.cluster.clone(), endpoint.name(), event, identity.node, identity.incarnation);
             let page = spool.read_oldest(SAMPLE_ROWS).await?;
             let to_u64 = |items: usize| u64::try_from(items).unwrap_or(0);
-            let sampled: u64 = page.rows.iter().map(|row| row.items.as_ref().map_or(1, |items| to_u64(items.len()))).sum();
+            let sampled: u64 =
+                page.rows.iter().map(|row| row.items.as_ref().map_or(1, |items| to_u64(items.len()))).sum();
             let bytes: u64 = page.rows.iter().map(|row| row.bytes).sum();
             let events = if page.has_more { sampled.saturating_mul(page.total_bytes) / bytes.max(1) } else { sampled };
-            total = total.merge(Backlog { events, notices: events, oldest_ms: page.rows.first().map_or(0, |row| row.position.0) });
+            total = total.merge(Backlog {
+                events,
+                notices: events,
+                oldest_ms: page.rows.first().map_or(0, |row| row.position.0),
+            });
         }
         Ok(total)
     }
@@ -146,7 +159,11 @@ impl RunningWebhooks {
         Ok(pb::Endpoint {
             name: settings.name.clone(),
             url: display_address(&settings.address),
-            events: subscribed.into_iter().filter(|(_, subscribed)| *subscribed).map(|(event, _)| event.to_owned()).collect(),
+            events: subscribed
+                .into_iter()
+                .filter(|(_, subscribed)| *subscribed)
+                .map(|(event, _)| event.to_owned())
+                .collect(),
             state: state.into(),
             since_ms: health.failing_since_ms,
             error,
@@ -163,7 +180,10 @@ impl RunningWebhooks {
     }
 
     fn find(&self, name: &str) -> Result<&RunningEndpoint, CallError> {
-        self.endpoints.iter().find(|running| running.endpoint.name() == name).ok_or_else(|| rejection("there is no such endpoint"))
+        self.endpoints
+            .iter()
+            .find(|running| running.endpoint.name() == name)
+            .ok_or_else(|| rejection("there is no such endpoint"))
     }
 }
 
@@ -192,7 +212,11 @@ pub(super) fn display_address(address: &Address) -> String {
 }
 
 fn rejection(detail: &str) -> CallError {
-    CallError::Refused { code: wk_proto::cluster::v1::Code::Rejected, detail: detail.to_owned(), retry_after: Duration::ZERO }
+    CallError::Refused {
+        code: wk_proto::cluster::v1::Code::Rejected,
+        detail: detail.to_owned(),
+        retry_after: Duration::ZERO,
+    }
 }
 
 fn secs_to_ms(seconds: i64) -> u64 {
@@ -221,7 +245,12 @@ impl Endpoints for RunningWebhooks {
 
     async fn send(&self, name: &str, event: &str, body: Bytes, for_agent: bool) -> Result<(), Failure> {
         match self.find(name) {
-            Ok(running) => running.endpoint.force_send(&WebhookRequest { event, body, for_agent, replay_id: None, isolated: false }).await,
+            Ok(running) => {
+                running
+                    .endpoint
+                    .force_send(&WebhookRequest { event, body, for_agent, replay_id: None, isolated: false })
+                    .await
+            }
             Err(err) => Err(Failure { kind: FailureKind::Unavailable, reason: err.to_string(), retry_after: None }),
         }
     }
@@ -268,7 +297,10 @@ mod tests {
     fn displayed_address_omits_secrets() {
         let http = |url: &str| display_address(&Address::Http(url.into()));
         assert_eq!(http("https://u:p@b:8443/hook?token=1#x"), "https://b:8443/hook");
-        assert_eq!((http("http://b"), display_address(&Address::Grpc("b:1".into()))), ("http://b/".into(), "grpc://b:1".into()));
+        assert_eq!(
+            (http("http://b"), display_address(&Address::Grpc("b:1".into()))),
+            ("http://b/".into(), "grpc://b:1".into())
+        );
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Removes the stored data of endpoints that are no longer configured, and of events that no endpoint wants. To find them, the names of the endpoints
-//! are saved in the cluster, in a row of the serving node. The next serving node replaces this row with its own.
+//! Removes the stored data of endpoints that are no longer configured, and of events that no endpoint wants. To find
+//! them, the names of the endpoints are saved in the cluster, in a row of the serving node. The next serving node
+//! replaces this row with its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,11 +25,13 @@ const NOTICE_EVENTS: [&str; 2] = [MSG_OFFLINE, USER_ONLINE_STATUS];
 /// Interval at which the settings of the nodes are compared while they differ.
 const SETTINGS_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Saves the current endpoints, and removes the data of endpoints that are gone and of events that are not wanted. The removal waits while another
-/// node has other webhook settings, because that node may serve again. Retries until it succeeds.
+/// Saves the current endpoints, and removes the data of endpoints that are gone and of events that are not wanted. The
+/// removal waits while another node has other webhook settings, because that node may serve again. Retries until it
+/// succeeds.
 pub(super) async fn run(WebhookContext { cluster, followers, identity, config, owners: nodes, .. }: WebhookContext) {
     let endpoints = config.endpoints;
-    let names = endpoints.iter().map(|endpoint| endpoint.name.clone()).filter(|name| name != DEFAULT_ENDPOINT).collect();
+    let names =
+        endpoints.iter().map(|endpoint| endpoint.name.clone()).filter(|name| name != DEFAULT_ENDPOINT).collect();
     let unwanted = unwanted_spools(&endpoints);
     let mut backoff = Backoff::default();
     loop {
@@ -52,14 +55,19 @@ pub(super) async fn run(WebhookContext { cluster, followers, identity, config, o
     }
 }
 
-/// Whether a node is known to have the webhook settings of the serving node. A node reports its settings together with its processes.
+/// Whether a node is known to have the webhook settings of the serving node. A node reports its settings together with
+/// its processes.
 fn has_our_settings(node: &pb::NodeState) -> bool {
     let is_single_node = node.address.is_empty();
     is_single_node || !node.processes.is_empty() && !node.unlike.iter().any(|row_key| row_key.starts_with("webhook."))
 }
 
 /// Adds endpoints to the saved ones of this node, so that their data are found when they are removed.
-async fn register_names(cluster: &ClusterDataClient, identity: ProcessIdentity, names: &BTreeSet<String>) -> Result<(), CallError> {
+async fn register_names(
+    cluster: &ClusterDataClient,
+    identity: ProcessIdentity,
+    names: &BTreeSet<String>,
+) -> Result<(), CallError> {
     let stored = load_names(cluster, &[identity.node]).await?.remove(&identity.node).unwrap_or_default();
     if names.is_subset(&stored) { Ok(()) } else { save_names(cluster, identity.node, &(&stored | names)).await }
 }
@@ -67,9 +75,15 @@ async fn register_names(cluster: &ClusterDataClient, identity: ProcessIdentity, 
 /// Returns the spools that should be empty, by endpoint and event.
 fn unwanted_spools(endpoints: &[Endpoint]) -> Vec<(&str, &'static str)> {
     let has_default = endpoints.iter().any(|endpoint| endpoint.name == DEFAULT_ENDPOINT);
-    let wants = |endpoint: &Endpoint, event| if event == MSG_OFFLINE { endpoint.wants_offline } else { endpoint.wants_online_status };
-    let spools_for =
-        |endpoint| NOTICE_EVENTS.into_iter().filter(move |event| !wants(endpoint, *event)).map(|event| (endpoint.name.as_str(), event));
+    let wants = |endpoint: &Endpoint, event| {
+        if event == MSG_OFFLINE { endpoint.wants_offline } else { endpoint.wants_online_status }
+    };
+    let spools_for = |endpoint| {
+        NOTICE_EVENTS
+            .into_iter()
+            .filter(move |event| !wants(endpoint, *event))
+            .map(|event| (endpoint.name.as_str(), event))
+    };
     let default_spools = NOTICE_EVENTS.into_iter().filter(|_| !has_default).map(|event| (DEFAULT_ENDPOINT, event));
     endpoints.iter().flat_map(spools_for).chain(default_spools).collect()
 }
@@ -108,8 +122,13 @@ fn row_key(node: NodeId) -> pb::RowKey {
 }
 
 /// Reads the saved endpoints of those of these nodes that have a row.
-async fn load_names(cluster: &ClusterDataClient, nodes: &[NodeId]) -> Result<BTreeMap<NodeId, BTreeSet<String>>, CallError> {
-    let responses = cluster.lookup(nodes.iter().map(|node| pb::Query { of: Some(pb::query::Of::Row(row_key(*node))) }).collect()).await?;
+async fn load_names(
+    cluster: &ClusterDataClient,
+    nodes: &[NodeId],
+) -> Result<BTreeMap<NodeId, BTreeSet<String>>, CallError> {
+    let responses = cluster
+        .lookup(nodes.iter().map(|node| pb::Query { of: Some(pb::query::Of::Row(row_key(*node))) }).collect())
+        .await?;
     let mut by_node = BTreeMap::new();
     for (node, response) in nodes.iter().zip(responses) {
         if let Some(error) = response.error {
@@ -122,7 +141,11 @@ async fn load_names(cluster: &ClusterDataClient, nodes: &[NodeId]) -> Result<BTr
 
 async fn save_names(cluster: &ClusterDataClient, node: NodeId, names: &BTreeSet<String>) -> Result<(), CallError> {
     let value = names.iter().map(String::as_str).collect::<Vec<_>>().join("\n").into_bytes();
-    let change = if value.is_empty() { Change::Delete(row_key(node)) } else { Change::Put(pb::PutRow { key: Some(row_key(node)), value }) };
+    let change = if value.is_empty() {
+        Change::Delete(row_key(node))
+    } else {
+        Change::Put(pb::PutRow { key: Some(row_key(node)), value })
+    };
     cluster.propose(vec![pb::Command { routing_id: row_key(node).id, change: Some(change) }]).await.map(drop)
 }
 

@@ -18,7 +18,8 @@ use wk_rpc::clock::unix_ms;
 use super::sender::{self, Sender, SenderError, WebhookRequest};
 use crate::limits::{DELIVERY_HISTORY_MAX, WEBHOOK_GONE_THRESHOLD};
 
-/// A request counts as recent for this long. Otherwise an endpoint with few events would show refusals from long ago. Unit: ms.
+/// A request counts as recent for this long. Otherwise an endpoint with few events would show refusals from long ago.
+/// Unit: ms.
 const RECENT_WINDOW_MS: u64 = 300_000;
 
 /// A backend that receives events.
@@ -40,7 +41,8 @@ pub struct Endpoint {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
-    /// Time of the first failure since the last accepted request. 0: the last request was accepted. Unit: ms since 1970.
+    /// Time of the first failure since the last accepted request. 0: the last request was accepted. Unit: ms
+    /// since 1970.
     pub failing_since_ms: u64,
     /// Error text of the last request. Empty if the request was accepted.
     pub error: String,
@@ -53,7 +55,10 @@ pub struct Health {
 
 impl std::fmt::Debug for Endpoint {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Endpoint").field("settings", &self.settings).field("health", &*self.health.lock()).finish_non_exhaustive()
+        f.debug_struct("Endpoint")
+            .field("settings", &self.settings)
+            .field("health", &*self.health.lock())
+            .finish_non_exhaustive()
     }
 }
 
@@ -84,8 +89,8 @@ impl Endpoint {
         &self.settings.name
     }
 
-    /// Whether the endpoint has answered several different requests with 410, which means that it wants no more events. Such an endpoint gets no
-    /// events until an operator has tested it. A single 410 may be about one event only.
+    /// Whether the endpoint has answered several different requests with 410, which means that it wants no more events.
+    /// Such an endpoint gets no events until an operator has tested it. A single 410 may be about one event only.
     fn is_gone(&self) -> bool {
         self.gone_body_hashes.lock().len() >= WEBHOOK_GONE_THRESHOLD
     }
@@ -97,7 +102,8 @@ impl Endpoint {
     pub async fn send(&self, request: &WebhookRequest<'_>) -> Result<(), Failure> {
         if self.is_gone() {
             let reason = format!(
-                "backend answered 410, which means that it wants nothing more; `wkctl webhook test {}` goes on when it is taken",
+                "backend answered 410, which means that it wants nothing more; `wkctl webhook test {}` goes on when it \
+                 is taken",
                 self.name()
             );
             self.record_failure(&reason, false);
@@ -106,7 +112,8 @@ impl Endpoint {
         self.force_send(request).await
     }
 
-    /// Sends one request for an operator, even after responses of 410. If the endpoint accepts it, normal delivery resumes.
+    /// Sends one request for an operator, even after responses of 410. If the endpoint accepts it, normal delivery
+    /// resumes.
     ///
     /// # Errors
     /// [`Failure`].
@@ -185,7 +192,11 @@ impl Endpoint {
         let recent = || deliveries.iter().filter(|delivery| delivery.at_ms >= since_ms);
         let refused = || recent().filter(|delivery| !delivery.error.is_empty());
         let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-        (to_u32(recent().count()), to_u32(refused().count()), refused().next().map(|last| last.error.clone()).unwrap_or_default())
+        (
+            to_u32(recent().count()),
+            to_u32(refused().count()),
+            refused().next().map(|last| last.error.clone()).unwrap_or_default(),
+        )
     }
 
     fn record_delivery(&self, delivery: Delivery) {

@@ -1,4 +1,5 @@
-//! Client of a backend that receives events over gRPC. The service is defined by the original server. An event has the same JSON data as over HTTP.
+//! Client of a backend that receives events over gRPC. The service is defined by the original server. An event has the
+//! same JSON data as over HTTP.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -40,8 +41,9 @@ impl GrpcSender {
         Self { endpoint, conn, agent_sender, signer }
     }
 
-    /// Replaces the connection of this generation, unless it is already replaced. Its host may be gone, which TCP would report only after 15 minutes.
-    /// (HTTP/2 pings would find it too, but servers close connections with more than one ping in 5 minutes.)
+    /// Replaces the connection of this generation, unless it is already replaced. Its host may be gone, which TCP would
+    /// report only after 15 minutes. (HTTP/2 pings would find it too, but servers close connections with more than one
+    /// ping in 5 minutes.)
     fn reconnect(&self, generation: u64) {
         let mut conn = self.conn.lock();
         if conn.0 == generation {
@@ -64,7 +66,8 @@ impl Sender for GrpcSender {
             }
         }
         let (generation, channel) = self.conn.lock().clone();
-        let mut client = WebhookServiceClient::new(if webhook.isolated { self.endpoint.connect_lazy() } else { channel });
+        let mut client =
+            WebhookServiceClient::new(if webhook.isolated { self.endpoint.connect_lazy() } else { channel });
         match timeout(WEBHOOK_GRPC_TIMEOUT, client.send_webhook(request)).await {
             Ok(Ok(response)) if response.get_ref().status() == EventStatus::Success => Ok(()),
             Ok(Ok(_)) => Err(SenderError::Refused),
@@ -111,7 +114,9 @@ mod tests {
                 b"[3]" => return Err(Status::unavailable("not now")),
                 b"[4]" => return Err(Status::invalid_argument("no such channel")),
                 // Answer of a Go server to a message above its limit.
-                data if data.len() > 4 << 20 => return Err(Status::resource_exhausted("grpc: received message larger than max")),
+                data if data.len() > 4 << 20 => {
+                    return Err(Status::resource_exhausted("grpc: received message larger than max"));
+                }
                 _ => {}
             }
             self.received.lock().push((is_signed, request));
@@ -136,8 +141,16 @@ mod tests {
         let backend = FakeBackend::default();
         let addr = start_backend(backend.clone()).await;
         let sender = GrpcSender::new(&addr.to_string(), None, Signer::new(&[vec![1; 24]]));
-        assert!(sender.send(&WebhookRequest { for_agent: true, ..webhook_request("msg.offline", &b"{}"[..]) }).await.is_ok());
-        assert_eq!(backend.received.lock()[0], (true, EventReq { event: "msg.offline".into(), data: Bytes::from_static(b"{}") }));
+        assert!(
+            sender
+                .send(&WebhookRequest { for_agent: true, ..webhook_request("msg.offline", &b"{}"[..]) })
+                .await
+                .is_ok()
+        );
+        assert_eq!(
+            backend.received.lock()[0],
+            (true, EventReq { event: "msg.offline".into(), data: Bytes::from_static(b"{}") })
+        );
         let oversized = vec![b' '; 5 << 20];
         for (body, expected) in [
             (b"[2]".to_vec(), (FailureKind::Refused, "backend answered that it failed")),
@@ -150,11 +163,13 @@ mod tests {
         }
         let unused_addr = wk_testkit::reserved_port::ReservedPort::new().unwrap();
         let unreachable_sender = GrpcSender::new(&unused_addr.to_string(), None, Signer::default());
-        let failure = Failure::from(unreachable_sender.send(&webhook_request("msg.notify", &b"[]"[..])).await.unwrap_err());
+        let failure =
+            Failure::from(unreachable_sender.send(&webhook_request("msg.notify", &b"[]"[..])).await.unwrap_err());
         assert_eq!(failure.kind, FailureKind::Unavailable, "{failure:?}");
     }
 
-    /// The host of the backend fails, and another one takes over its address. Bytes on the old connection are lost without an error.
+    /// The host of the backend fails, and another one takes over its address. Bytes on the old connection are lost
+    /// without an error.
     #[tokio::test]
     async fn reconnects_after_a_call_times_out() {
         let (backend, relay) = (FakeBackend::default(), tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
@@ -163,12 +178,14 @@ mod tests {
         let (outage_tx, outage_rx) = tokio::sync::watch::channel(false);
         tokio::spawn(async move {
             while let Ok((mut client, _)) = relay.accept().await {
-                let (mut outage_rx, mut server) = (outage_rx.clone(), tokio::net::TcpStream::connect(addr).await.unwrap());
+                let (mut outage_rx, mut server) =
+                    (outage_rx.clone(), tokio::net::TcpStream::connect(addr).await.unwrap());
                 let is_old_conn = !*outage_rx.borrow();
                 tokio::spawn(async move {
                     tokio::select! {
                         _ = tokio::io::copy_bidirectional(&mut client, &mut server) => {}
-                        () = async { drop(outage_rx.wait_for(|outage_rx| *outage_rx && is_old_conn).await) } => std::future::pending::<()>().await,
+                        () = async { drop(outage_rx.wait_for(|outage_rx| *outage_rx && is_old_conn).await) } =>
+                            std::future::pending::<()>().await,
                     }
                 });
             }

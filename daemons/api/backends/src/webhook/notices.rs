@@ -1,9 +1,10 @@
 //! Sends *notices* to the backend: the events `msg.offline` and `user.onlinestatus`, which come from workers.
 //!
-//! A worker keeps a notice until the api *settles* (acknowledges) it. The api does so when the backend has accepted the notice. If that takes more
-//! than 250 ms, the api stores the notice in the cluster's *spool* and settles it then. So no worker waits for a backend, and a notice survives the
-//! crash of any process. Each endpoint has a [`queue`] for each event that it wants. [`requests`] builds the requests, [`batch`] handles the results, and
-//! [`store`] keeps notices that have to wait, and [`refresh`] keeps them current.
+//! A worker keeps a notice until the api *settles* (acknowledges) it. The api does so when the backend has accepted the
+//! notice. If that takes more than 250 ms, the api stores the notice in the cluster's *spool* and settles it then. So
+//! no worker waits for a backend, and a notice survives the crash of any process. Each endpoint has a [`queue`] for
+//! each event that it wants. [`requests`] builds the requests, [`batch`] handles the results, and [`store`] keeps
+//! notices that have to wait, and [`refresh`] keeps them current.
 
 mod batch;
 mod queue;
@@ -56,13 +57,16 @@ pub struct NoticeRouter {
 
 impl std::fmt::Debug for UnsettledNotice {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("UnsettledNotice").field("kind", &self.kind).field("worker", &self.worker).finish_non_exhaustive()
+        f.debug_struct("UnsettledNotice")
+            .field("kind", &self.kind)
+            .field("worker", &self.worker)
+            .finish_non_exhaustive()
     }
 }
 
 impl NoticeRouter {
-    /// Accepts an item. It is settled when every endpoint that wants it has received or stored it. If a queue has ended, the worker keeps the item
-    /// for the next process.
+    /// Accepts an item. It is settled when every endpoint that wants it has received or stored it. If a queue has
+    /// ended, the worker keeps the item for the next process.
     pub fn accept(&self, peer: &Peer, item: Delivery) {
         let queues = if item.kind == Kind::Offline { &self.offline } else { &self.online };
         let is_decodable = match item.kind {
@@ -90,7 +94,8 @@ impl NoticeRouter {
                 received_at: Instant::now(),
                 settle,
             };
-            // If the queue is full, or closed because the process stops, the notice is not settled, and the worker stores it.
+            // If the queue is full, or closed because the process stops, the notice is not settled, and the worker
+            // stores it.
             drop(queue.try_send(unsettled));
         }
     }
@@ -140,16 +145,28 @@ impl NoticeQueues {
         for ((endpoint, offline), online) in endpoints.iter().zip(self.offline).zip(self.online) {
             let batch_size = endpoint.settings.batch_offline.then_some(config.batch_size);
             let types = endpoint.settings.channel_types;
-            let offline_rules =
-                RequestRules::Offline { compress_above: config.compress_above, node: identity.node, types, batch: batch_size };
-            for (event, incoming, rules) in [(MSG_OFFLINE, offline, offline_rules), (USER_ONLINE_STATUS, online, RequestRules::Online)] {
+            let offline_rules = RequestRules::Offline {
+                compress_above: config.compress_above,
+                node: identity.node,
+                types,
+                batch: batch_size,
+            };
+            for (event, incoming, rules) in
+                [(MSG_OFFLINE, offline, offline_rules), (USER_ONLINE_STATUS, online, RequestRules::Online)]
+            {
                 let Some(incoming) = incoming else { continue };
                 let spool = Spool::new(cluster.clone(), endpoint.name(), event, identity.node, identity.incarnation);
                 let store = Arc::new(ClusterStore::new(spool, cluster.clone()));
-                let mut queue =
-                    NoticeQueue::new((event, rules, config.refusals_max), incoming, store, Arc::clone(endpoint), metrics.clone());
+                let mut queue = NoticeQueue::new(
+                    (event, rules, config.refusals_max),
+                    incoming,
+                    store,
+                    Arc::clone(endpoint),
+                    metrics.clone(),
+                );
                 queue.bug = self.bug;
-                queue.unread_window = config.offline_after.map_or(refresh::UNREAD_WINDOW, |after| after.min(refresh::UNREAD_WINDOW));
+                queue.unread_window =
+                    config.offline_after.map_or(refresh::UNREAD_WINDOW, |after| after.min(refresh::UNREAD_WINDOW));
                 tasks.spawn(queue.run(stop.clone()));
             }
         }

@@ -19,8 +19,8 @@ use super::endpoint::Endpoint;
 use super::sender::WebhookRequest;
 use crate::limits::WEBHOOK_CONCURRENCY;
 
-/// Bit of the lane for messages of agent channels, if the endpoint has a separate URL for them. Messages of different lanes are never sent in the same
-/// request.
+/// Bit of the lane for messages of agent channels, if the endpoint has a separate URL for them. Messages of different
+/// lanes are never sent in the same request.
 const AGENT_LANE_BIT: u8 = 1;
 /// Bit of the lane for `msg.updated`.
 const UPDATE_LANE_BIT: u8 = 2;
@@ -57,8 +57,10 @@ fn channel_type(channel: &pb::ChannelRef) -> ChannelType {
 impl Consumer for NotifyConsumer {
     fn wants(&self, entry: &pb::JournalEntry) -> bool {
         let settings = &self.endpoint.settings;
-        let wants_event = if entry.change() == MessageChange::Unspecified { settings.wants_notify } else { settings.wants_updated };
-        wants_event && entry.channel.as_ref().is_none_or(|channel| settings.channel_types.contains(channel_type(channel).0))
+        let wants_event =
+            if entry.change() == MessageChange::Unspecified { settings.wants_notify } else { settings.wants_updated };
+        wants_event
+            && entry.channel.as_ref().is_none_or(|channel| settings.channel_types.contains(channel_type(channel).0))
     }
 
     fn wants_changes(&self) -> bool {
@@ -68,9 +70,16 @@ impl Consumer for NotifyConsumer {
     fn decode_entry(&self, entry: &pb::JournalEntry) -> Option<Vec<Message>> {
         let channel = Arc::new(entry.channel.clone().unwrap_or_default());
         let for_agents = self.endpoint.settings.agent_url.is_some() && channel_type(&channel) == ChannelType::AGENT;
-        let lane = (u8::from(for_agents) * AGENT_LANE_BIT) | (u8::from(entry.change() != MessageChange::Unspecified) * UPDATE_LANE_BIT);
+        let lane = (u8::from(for_agents) * AGENT_LANE_BIT)
+            | (u8::from(entry.change() != MessageChange::Unspecified) * UPDATE_LANE_BIT);
         let message = |stored_message: &StoredMessage<'_>| {
-            Some(Message::new(entry, &channel, stored_message, lane, encode_message(&channel, stored_message, entry.change())?.into()))
+            Some(Message::new(
+                entry,
+                &channel,
+                stored_message,
+                lane,
+                encode_message(&channel, stored_message, entry.change())?.into(),
+            ))
         };
         Some(StoredMessage::read_all(&entry.records).ok()?.iter().filter_map(message).collect())
     }
@@ -81,7 +90,8 @@ impl Consumer for NotifyConsumer {
         let started = Instant::now();
         let (for_agent, replay_id) = (batch.lane() & AGENT_LANE_BIT != 0, self.replay_id.as_deref());
         let event = if batch.lane() & UPDATE_LANE_BIT == 0 { MSG_NOTIFY } else { MSG_UPDATED };
-        let request = WebhookRequest { event, body: encode_array(batch), for_agent, replay_id, isolated: batch.isolated };
+        let request =
+            WebhookRequest { event, body: encode_array(batch), for_agent, replay_id, isolated: batch.isolated };
         let result = self.endpoint.send(&request).await;
         self.metrics.webhook_seconds.observe(started.elapsed().as_secs_f64());
         if result.is_ok() {
@@ -111,12 +121,20 @@ impl Consumer for NotifyConsumer {
 }
 
 /// Encodes one element of `msg.notify`, or of `msg.updated` if there is a `change`.
-pub(crate) fn encode_message(channel: &pb::ChannelRef, stored_message: &StoredMessage<'_>, change: MessageChange) -> Option<Vec<u8>> {
+pub(crate) fn encode_message(
+    channel: &pb::ChannelRef,
+    stored_message: &StoredMessage<'_>,
+    change: MessageChange,
+) -> Option<Vec<u8>> {
     let message = MessageResp::new(&channel.id, channel_type(channel), stored_message);
     let change = match change {
         MessageChange::Unspecified => return serde_json::to_vec(&message).ok(),
         // The text is the current one, which must not be attributed to the user if a backend has replaced it since.
-        MessageChange::UserEdit if stored_message.last_edit.is_some_and(|last| last.change == MessageChange::BackendEdit) => "backend_edit",
+        MessageChange::UserEdit
+            if stored_message.last_edit.is_some_and(|last| last.change == MessageChange::BackendEdit) =>
+        {
+            "backend_edit"
+        }
         MessageChange::UserEdit => "user_edit",
         MessageChange::BackendEdit => "backend_edit",
         MessageChange::StreamEnd => "stream_end",

@@ -1,5 +1,5 @@
-//! Client of a backend. Each body is sent with one POST or one gRPC call. Over HTTP, only status 200 is a success, and only if redirects
-//! have kept the body. Endpoints other than `default` may answer any 2xx, as Standard Webhooks says.
+//! Client of a backend. Each body is sent with one POST or one gRPC call. Over HTTP, only status 200 is a success, and
+//! only if redirects have kept the body. Endpoints other than `default` may answer any 2xx, as Standard Webhooks says.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -18,11 +18,12 @@ use wk_rpc::clock::unix_ms;
 use super::grpc::GrpcSender;
 use super::signature::Signer;
 use crate::limits::{
-    WEBHOOK_BODY_READ_TIMEOUT, WEBHOOK_DIAL_TIMEOUT, WEBHOOK_IDLE_PER_HOST, WEBHOOK_IDLE_TIMEOUT, WEBHOOK_REDIRECTS_MAX,
-    WEBHOOK_TOTAL_TIMEOUT,
+    WEBHOOK_BODY_READ_TIMEOUT, WEBHOOK_DIAL_TIMEOUT, WEBHOOK_IDLE_PER_HOST, WEBHOOK_IDLE_TIMEOUT,
+    WEBHOOK_REDIRECTS_MAX, WEBHOOK_TOTAL_TIMEOUT,
 };
 
-/// A response is read up to this size, so that its connection can be reused. Longer responses close the connection. Unit: bytes.
+/// A response is read up to this size, so that its connection can be reused. Longer responses close the connection.
+/// Unit: bytes.
 const RESPONSE_DRAIN_BYTES_MAX: usize = 64 << 10;
 
 /// Sent because firewalls refuse requests without a user agent.
@@ -32,7 +33,9 @@ const USER_AGENT: &str = concat!("WuKongIM/", env!("CARGO_PKG_VERSION"));
 #[derive(Debug, thiserror::Error)]
 pub enum SenderError {
     /// The client cannot be created.
-    #[error("no HTTP client; a target with https needs the CA certificates of the system (Debian package ca-certificates)")]
+    #[error(
+        "no HTTP client; a target with https needs the CA certificates of the system (Debian package ca-certificates)"
+    )]
     Client(#[source] reqwest::Error),
     /// The request failed.
     #[error("http")]
@@ -40,7 +43,8 @@ pub enum SenderError {
     #[error("no answer within {} s", .0.as_secs())]
     Timeout(Duration),
     /// The backend answered with a status that is not a success.
-    #[error("backend answered {status}{hint}", status = .0, hint = if (201..300).contains(.0) { ": only 200 counts" } else { "" })]
+    #[error("backend answered {status}{hint}", status = .0,
+        hint = if (201..300).contains(.0) { ": only 200 counts" } else { "" })]
     Status(u16),
     /// The backend, or a proxy in front of it, is busy or down.
     #[error("backend answered {status}")]
@@ -85,7 +89,9 @@ impl SenderError {
     /// Returns what the error means for the messages (`docs/protocol/webhooks.md` §8).
     fn failure_kind(&self) -> FailureKind {
         match self {
-            Self::Client(_) | Self::Busy { status: 429, .. } | Self::Busy { retry_after: Some(_), .. } => FailureKind::Unavailable,
+            Self::Client(_) | Self::Busy { status: 429, .. } | Self::Busy { retry_after: Some(_), .. } => {
+                FailureKind::Unavailable
+            }
             Self::Http(err) if err.is_connect() => FailureKind::Unavailable,
             Self::Status(413) => FailureKind::TooLarge,
             // The network, a proxy or the backend may handle a smaller body in time.
@@ -93,14 +99,17 @@ impl SenderError {
             Self::Status(400..=500) | Self::Refused => FailureKind::Refused,
             Self::Grpc { code, is_remote_status, .. } => grpc_failure_kind(*code, *is_remote_status),
             // A broken connection, or a 502 of a proxy, may mean that this body crashes the backend.
-            Self::Http(_) | Self::Busy { .. } | Self::Status(_) | Self::Redirected { .. } | Self::TruncatedResponse(_) => {
-                FailureKind::UnknownOutcome
-            }
+            Self::Http(_)
+            | Self::Busy { .. }
+            | Self::Status(_)
+            | Self::Redirected { .. }
+            | Self::TruncatedResponse(_) => FailureKind::UnknownOutcome,
         }
     }
 }
 
-/// COMPAT: gRPC servers return `ResourceExhausted` both when they are busy and when a message exceeds their limit (4 MiB by default).
+/// COMPAT: gRPC servers return `ResourceExhausted` both when they are busy and when a message exceeds their limit (4
+/// MiB by default).
 fn grpc_failure_kind(code: Code, is_remote_status: bool) -> FailureKind {
     match code {
         Code::ResourceExhausted | Code::DeadlineExceeded => FailureKind::Overloaded,
@@ -186,7 +195,14 @@ pub(super) struct HttpSender {
 impl HttpSender {
     pub(super) fn new(url: &str, agent_url: &str, signer: Signer) -> Result<Self, SenderError> {
         let client = pooled_client(&[url, agent_url], &signer)?;
-        Ok(Self { client, isolated_client: OnceLock::new(), only_200: true, url: url.to_owned(), agent_url: agent_url.to_owned(), signer })
+        Ok(Self {
+            client,
+            isolated_client: OnceLock::new(),
+            only_200: true,
+            url: url.to_owned(),
+            agent_url: agent_url.to_owned(),
+            signer,
+        })
     }
 
     fn client(&self, isolated: bool) -> Result<&Client, SenderError> {
@@ -215,10 +231,12 @@ pub fn pooled_client(urls: &[&str], signer: &Signer) -> Result<Client, SenderErr
 
 /// Like [`pooled_client`], with at most `idle_max` idle connections per host.
 fn client_with_pool_size(idle_max: usize, urls: &[&str], signer: &Signer) -> Result<Client, SenderError> {
-    // COMPAT: some backends compare header names case-sensitively. They expect `Content-Type`, as the original server sends it, or `webhook-id`, as
-    // Standard Webhooks spells it.
-    build_client(urls, || if signer.has_keys() { client_builder(idle_max) } else { client_builder(idle_max).http1_title_case_headers() })
-        .map_err(SenderError::Client)
+    // COMPAT: some backends compare header names case-sensitively. They expect `Content-Type`, as the original server
+    // sends it, or `webhook-id`, as Standard Webhooks spells it.
+    build_client(urls, || {
+        if signer.has_keys() { client_builder(idle_max) } else { client_builder(idle_max).http1_title_case_headers() }
+    })
+    .map_err(SenderError::Client)
 }
 
 /// Builds a client for these URLs. It works on a system without CA certificates, unless one of the URLs needs them.
@@ -243,11 +261,15 @@ fn client_builder(idle_max: usize) -> ClientBuilder {
         .no_proxy()
 }
 
-/// Follows redirects that keep the body. 307 and 308 repeat the POST with its body. After any other redirect the client would send an empty GET
-/// (RFC 9110 §15.4), whose response says nothing about the messages. A redirect from https to http is not followed.
+/// Follows redirects that keep the body. 307 and 308 repeat the POST with its body. After any other redirect the client
+/// would send an empty GET (RFC 9110 §15.4), whose response says nothing about the messages. A redirect from https to
+/// http is not followed.
 fn redirect_policy(attempt: Attempt<'_>) -> Action {
     let keeps_body = matches!(attempt.status(), StatusCode::TEMPORARY_REDIRECT | StatusCode::PERMANENT_REDIRECT);
-    if keeps_body && !is_tls_downgrade(attempt.previous(), attempt.url()) && attempt.previous().len() <= WEBHOOK_REDIRECTS_MAX {
+    if keeps_body
+        && !is_tls_downgrade(attempt.previous(), attempt.url())
+        && attempt.previous().len() <= WEBHOOK_REDIRECTS_MAX
+    {
         attempt.follow()
     } else {
         attempt.stop()
@@ -272,7 +294,11 @@ fn event_url(target: &str, event: &str) -> String {
 impl Sender for HttpSender {
     async fn send(&self, webhook: &WebhookRequest<'_>) -> Result<(), SenderError> {
         let url = event_url(if webhook.for_agent { &self.agent_url } else { &self.url }, webhook.event);
-        let mut request = self.client(webhook.isolated)?.post(url).header(CONTENT_TYPE, "application/json").body(webhook.body.clone());
+        let mut request = self
+            .client(webhook.isolated)?
+            .post(url)
+            .header(CONTENT_TYPE, "application/json")
+            .body(webhook.body.clone());
         for (name, value) in self.signer.headers(webhook, unix_ms() / 1_000) {
             request = request.header(name, value);
         }
@@ -287,8 +313,9 @@ impl Sender for HttpSender {
         })?;
         let status = response.status().as_u16();
         // The query may contain a key.
-        let strip_query =
-            |location: &HeaderValue| String::from_utf8_lossy(location.as_bytes()).split('?').next().unwrap_or_default().to_owned();
+        let strip_query = |location: &HeaderValue| {
+            String::from_utf8_lossy(location.as_bytes()).split('?').next().unwrap_or_default().to_owned()
+        };
         let location = response.headers().get(LOCATION).map(strip_query);
         let retry_after = parse_retry_after(response.headers());
         let is_complete = drain_response(response).await;
@@ -311,7 +338,8 @@ fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
     httpdate::parse_http_date(text).ok()?.duration_since(now).ok()
 }
 
-/// Reads a response to its end, so that its connection can be reused. False: the connection broke before the announced end.
+/// Reads a response to its end, so that its connection can be reused. False: the connection broke before the announced
+/// end.
 async fn drain_response(mut response: Response) -> bool {
     let has_length = [CONTENT_LENGTH, TRANSFER_ENCODING].iter().any(|name| response.headers().contains_key(name));
     let mut read_bytes = 0;

@@ -28,7 +28,8 @@ impl Signer {
         !self.keys.is_empty()
     }
 
-    /// Returns the headers of a request that is sent at the Unix time `now_s`. Without keys, the only possible header is `webhook-replay`.
+    /// Returns the headers of a request that is sent at the Unix time `now_s`. Without keys, the only possible header
+    /// is `webhook-replay`.
     pub fn headers(&self, request: &WebhookRequest<'_>, now_s: i64) -> Vec<(&'static str, String)> {
         let replay_id = request.replay_id.map(|_| ("webhook-replay", "1".to_owned()));
         if !self.has_keys() {
@@ -42,7 +43,8 @@ impl Signer {
             format!("v1,{}", STANDARD.encode(context.sign()))
         };
         let signatures: Vec<String> = self.keys.iter().map(signed).collect();
-        let signed = [("webhook-id", id), ("webhook-timestamp", now_s.to_string()), ("webhook-signature", signatures.join(" "))];
+        let signed =
+            [("webhook-id", id), ("webhook-timestamp", now_s.to_string()), ("webhook-signature", signatures.join(" "))];
         signed.into_iter().chain(replay_id).collect()
     }
 }
@@ -81,7 +83,9 @@ mod tests {
         assert_eq!(names, ["webhook-id", "webhook-timestamp", "webhook-signature"]);
         assert_eq!(headers[1].1, "1700000000");
         let signatures: Vec<&str> = headers[2].1.split(' ').collect();
-        assert!(signatures.len() == 2 && signatures[0] != signatures[1] && signatures.iter().all(|s| s.starts_with("v1,")));
+        assert!(
+            signatures.len() == 2 && signatures[0] != signatures[1] && signatures.iter().all(|s| s.starts_with("v1,"))
+        );
         assert_eq!(Signer::new(&[key]).headers(&webhook_request("[]"), 1_700_000_000)[2].1, signatures[0]);
         assert!(Signer::default().headers(&webhook_request("[]"), 1).is_empty());
         let replayed = WebhookRequest { replay_id: Some("7"), ..webhook_request("[]") };

@@ -93,8 +93,12 @@ async fn messages_are_sent_as_a_json_array() {
     let targets: Vec<_> = bodies.iter().map(|(for_agent, replayed, _)| (*for_agent, *replayed)).collect();
     assert_eq!(targets, [(false, false), (true, true)], "agent channels have a target of their own");
     assert_eq!(metrics.webhook_messages.get(), 3);
-    let wants =
-        |kind| consumer.wants(&pb::JournalEntry { channel: Some(pb::ChannelRef { id: "g".into(), r#type: kind }), ..Default::default() });
+    let wants = |kind| {
+        consumer.wants(&pb::JournalEntry {
+            channel: Some(pb::ChannelRef { id: "g".into(), r#type: kind }),
+            ..Default::default()
+        })
+    };
     assert!(wants(2) && !wants(1));
 }
 
@@ -105,7 +109,10 @@ async fn refusal_updates_health_and_metrics() {
     let consumer = NotifyConsumer::new(Arc::clone(&endpoint), None, metrics.clone());
     let messages = consumer.decode_entry(&journal_entry(2, &[1])).unwrap();
     let failure = consumer.consume(&Batch::new(&messages)).await.unwrap_err();
-    assert_eq!(failure, Failure { kind: FailureKind::Refused, reason: "backend answered 500".into(), retry_after: None });
+    assert_eq!(
+        failure,
+        Failure { kind: FailureKind::Refused, reason: "backend answered 500".into(), retry_after: None }
+    );
     let health = endpoint.health();
     assert!(health.failing_since_ms > 0 && health.error == failure.reason);
     assert_eq!(metrics.webhook_failures.get(), 1);
@@ -113,11 +120,19 @@ async fn refusal_updates_health_and_metrics() {
 
 #[tokio::test]
 async fn failing_since_survives_a_restart() {
-    let (dir, backend) =
-        (tempfile::tempdir().unwrap(), Arc::new(FakeBackend { should_refuse: AtomicBool::new(true), ..FakeBackend::default() }));
+    let (dir, backend) = (
+        tempfile::tempdir().unwrap(),
+        Arc::new(FakeBackend { should_refuse: AtomicBool::new(true), ..FakeBackend::default() }),
+    );
     let file = || dir.path().join("webhooks");
     let force_send = async |endpoint: &Endpoint| {
-        let request = WebhookRequest { event: MSG_NOTIFY, body: Bytes::new(), for_agent: false, replay_id: None, isolated: false };
+        let request = WebhookRequest {
+            event: MSG_NOTIFY,
+            body: Bytes::new(),
+            for_agent: false,
+            replay_id: None,
+            isolated: false,
+        };
         endpoint.force_send(&request).await.is_ok()
     };
     let first = endpoint(&backend).0;
@@ -145,7 +160,13 @@ async fn recent_stats_count_refused_requests() {
     for should_refuse in [true, false, true, false] {
         backend.should_refuse.store(should_refuse, Ordering::Relaxed);
         endpoint
-            .force_send(&WebhookRequest { event: MSG_NOTIFY, body: Bytes::new(), for_agent: false, replay_id: None, isolated: false })
+            .force_send(&WebhookRequest {
+                event: MSG_NOTIFY,
+                body: Bytes::new(),
+                for_agent: false,
+                replay_id: None,
+                isolated: false,
+            })
             .await
             .ok();
     }
@@ -159,14 +180,18 @@ async fn isolated_failure_does_not_mark_the_endpoint_down() {
     let (endpoint, _) = endpoint(&backend);
     let send = async |should_refuse: bool, isolated: bool| {
         backend.should_refuse.store(should_refuse, Ordering::Relaxed);
-        let request = WebhookRequest { event: MSG_NOTIFY, body: Bytes::new(), for_agent: false, replay_id: None, isolated };
+        let request =
+            WebhookRequest { event: MSG_NOTIFY, body: Bytes::new(), for_agent: false, replay_id: None, isolated };
         endpoint.send(&request).await.map_err(|failure| failure.reason)
     };
     assert!(send(true, false).await.is_err() && send(true, true).await.is_err());
     assert!(endpoint.health().failing_since_ms > 0, "nothing was taken yet");
     assert!(send(false, false).await.is_ok() && send(true, true).await.is_err() && send(false, false).await.is_ok());
     let health = endpoint.health();
-    assert_eq!((health.failing_since_ms, health.error.as_str(), health.refusal.as_str()), (0, "", "backend answered 500"));
+    assert_eq!(
+        (health.failing_since_ms, health.error.as_str(), health.refusal.as_str()),
+        (0, "", "backend answered 500")
+    );
     endpoint.clear_refusal();
     assert_eq!(endpoint.health(), endpoint::Health::default());
 }
@@ -180,7 +205,10 @@ fn corrupt_records_yield_no_messages() {
 
 #[test]
 fn cursor_names_differ_per_endpoint() {
-    assert_eq!((consumer_name("default"), replay_consumer_name("default")), ("webhook".into(), "webhook/replay".into()));
+    assert_eq!(
+        (consumer_name("default"), replay_consumer_name("default")),
+        ("webhook".into(), "webhook/replay".into())
+    );
     assert_eq!((consumer_name("a"), replay_consumer_name("a")), ("webhook:a".into(), "webhook:a/replay".into()));
 }
 
@@ -236,5 +264,8 @@ async fn cursors_of_a_removed_default_endpoint_are_deleted() {
     assert!(journal.0.lock().is_empty(), "{:?}", journal.0.lock());
     // Replayed messages may be older than the time for which the endpoint keeps new ones.
     let (endpoint, _) = endpoint(&Arc::default());
-    assert!(ctx.consumer_config(&endpoint).dead_letter_policy.retention < ctx.replay_config(&endpoint).dead_letter_policy.retention);
+    assert!(
+        ctx.consumer_config(&endpoint).dead_letter_policy.retention
+            < ctx.replay_config(&endpoint).dead_letter_policy.retention
+    );
 }

@@ -1,4 +1,5 @@
-//! Writes lists of users in several changes. If a request with a long list times out, a retry continues where it stopped.
+//! Writes lists of users in several changes. If a request with a long list times out, a retry continues where it
+//! stopped.
 
 use std::collections::HashSet;
 
@@ -12,7 +13,8 @@ use crate::node::{Node, NodeError};
 use crate::text::unix_ms;
 
 impl ChannelTarget<'_> {
-    /// Applies the commands in `commands`, then adds or removes the members, at most [`CHANGE_MEMBERS_MAX`] in each change.
+    /// Applies the commands in `commands`, then adds or removes the members, at most [`CHANGE_MEMBERS_MAX`] in each
+    /// change.
     pub async fn change_members(
         self,
         node: &dyn Node,
@@ -21,10 +23,11 @@ impl ChannelTarget<'_> {
         add: bool,
         members: &[String],
     ) -> Result<(), NodeError> {
-        // Look for members that an earlier attempt has stored. This does not apply to temporary channels: each command to a list of users replaces
-        // their members.
+        // Look for members that an earlier attempt has stored. This does not apply to temporary channels: each command
+        // to a list of users replaces their members.
         let may_be_retry = add && members.len() > LONG_LIST_MEMBERS && self.kind != ChannelType::TEMP;
-        let stored = if may_be_retry { self.already_stored(node, &mut commands, list, members).await? } else { HashSet::new() };
+        let stored =
+            if may_be_retry { self.already_stored(node, &mut commands, list, members).await? } else { HashSet::new() };
         for chunk in members.chunks(CHANGE_MEMBERS_MAX) {
             let members: Vec<String> = chunk.iter().filter(|uid| !stored.contains(*uid)).cloned().collect();
             if members.is_empty() {
@@ -39,8 +42,8 @@ impl ChannelTarget<'_> {
         if commands.is_empty() { Ok(()) } else { self.submit(node, commands).await }
     }
 
-    /// Returns the members of a long list that an earlier attempt stored before it timed out. If the stored list has no other users, the command that
-    /// clears it is removed from `commands`.
+    /// Returns the members of a long list that an earlier attempt stored before it timed out. If the stored list has no
+    /// other users, the command that clears it is removed from `commands`.
     async fn already_stored(
         self,
         node: &dyn Node,

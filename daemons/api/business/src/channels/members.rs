@@ -11,9 +11,9 @@ use crate::limits::{CHANGE_MEMBERS_MAX, SCAN_PAGE_MEMBERS};
 use crate::node::Node;
 
 impl ChannelTarget<'_> {
-    /// Returns the commands that empty the member list. The caller then adds `retained` again. All other members are also removed by uid, so that the
-    /// channel disappears from their conversations. If there are too many for one change, this function removes them itself, and the returned command
-    /// only clears the list.
+    /// Returns the commands that empty the member list. The caller then adds `retained` again. All other members are
+    /// also removed by uid, so that the channel disappears from their conversations. If there are too many for one
+    /// change, this function removes them itself, and the returned command only clears the list.
     pub(super) async fn prepare_member_reset(
         self,
         node: &dyn Node,
@@ -22,7 +22,8 @@ impl ChannelTarget<'_> {
     ) -> Result<Vec<pb::Command>, ApiError> {
         let members = read_list(node, pb::List::Subscribers, self.id, self.kind.0, error_text).await?;
         let retained: HashSet<&str> = retained.iter().map(String::as_str).collect();
-        let to_remove: Vec<String> = members.into_iter().map(|member| member.uid).filter(|uid| !retained.contains(&**uid)).collect();
+        let to_remove: Vec<String> =
+            members.into_iter().map(|member| member.uid).filter(|uid| !retained.contains(&**uid)).collect();
         let mut commands = Vec::new();
         if to_remove.len() + retained.len() > CHANGE_MEMBERS_MAX {
             let result = self.change_members(node, Vec::new(), pb::List::Subscribers, false, &to_remove).await;

@@ -11,7 +11,8 @@ use super::paging::{PageCollector, bucket_channels, sort_key_for};
 use super::{Paging, STATUS_NORMAL, Services, slot_for_key};
 use crate::conversations::{lookup_all, to_channel_key};
 use crate::dto::{
-    ChannelLine, ChannelPart, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, Listed, PlacedChannel, PlacedChannels,
+    ChannelLine, ChannelPart, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, Listed, PlacedChannel,
+    PlacedChannels,
 };
 use crate::error::{ApiError, INTERNAL, internal_error};
 use crate::history::channel_ref;
@@ -55,8 +56,13 @@ impl ChannelFilter {
 
 type ChannelRow = (pb::ChannelRef, pb::ChannelInfoRow);
 
-/// `GET /cluster/channels`: channels with stored settings. A search by id also finds a channel that has only members or messages.
-pub async fn list(services: Services<'_>, filter: &ChannelFilter, paging: Paging) -> Result<Listed<ChannelLine>, ApiError> {
+/// `GET /cluster/channels`: channels with stored settings. A search by id also finds a channel that has only members or
+/// messages.
+pub async fn list(
+    services: Services<'_>,
+    filter: &ChannelFilter,
+    paging: Paging,
+) -> Result<Listed<ChannelLine>, ApiError> {
     if !filter.channel_id.is_empty() {
         let mut data = find_by_id(services.node, filter).await.map_err(|err| internal_error(INTERNAL, &err))?;
         data.retain(|entry| filter.matches_counts(entry));
@@ -73,8 +79,11 @@ pub async fn list(services: Services<'_>, filter: &ChannelFilter, paging: Paging
     };
     let (mut collector, mut reader) = (PageCollector::new(paging), NewestFirstReader::new(services, request, paging));
     while let Some(found) = reader.next_rows(&collector).await? {
-        let mut found: Vec<ChannelRow> =
-            found.into_iter().filter_map(decode_row).filter(|(channel, row)| filter.matches_row(channel, row)).collect();
+        let mut found: Vec<ChannelRow> = found
+            .into_iter()
+            .filter_map(decode_row)
+            .filter(|(channel, row)| filter.matches_row(channel, row))
+            .collect();
         if filter.has_count_ranges() {
             let entries = describe(services.node, &found).await.map_err(|err| internal_error(INTERNAL, &err))?;
             let mut matches = entries.iter().map(|entry| filter.matches_counts(entry));
@@ -92,7 +101,10 @@ pub async fn list(services: Services<'_>, filter: &ChannelFilter, paging: Paging
 
 fn decode_row(row: pb::PutRow) -> Option<ChannelRow> {
     let key = row.key?;
-    Some((pb::ChannelRef { id: key.id, r#type: key.sub }, pb::ChannelInfoRow::decode(&*row.value).ok()?.without_expired(unix_ms())))
+    Some((
+        pb::ChannelRef { id: key.id, r#type: key.sub },
+        pb::ChannelInfoRow::decode(&*row.value).ok()?.without_expired(unix_ms()),
+    ))
 }
 
 /// Finds channels by id, of one type or of all types.
@@ -103,7 +115,8 @@ async fn find_by_id(node: &dyn Node, filter: &ChannelFilter) -> Result<Vec<Chann
     let types = if filter.channel_type == 0 { 1..=u8::MAX } else { filter.channel_type..=filter.channel_type };
     let channel = |kind: u8| pb::ChannelRef { id: filter.channel_id.clone(), r#type: kind.into() };
     let row = |kind| {
-        let key = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: filter.channel_id.clone(), sub: u32::from(kind) };
+        let key =
+            pb::RowKey { table: pb::Table::ChannelInfo.into(), id: filter.channel_id.clone(), sub: u32::from(kind) };
         pb::Query { of: Some(pb::query::Of::Row(key)) }
     };
     let stored = lookup_all(node, types.clone().map(row).collect()).await?;
@@ -114,8 +127,11 @@ async fn find_by_id(node: &dyn Node, filter: &ChannelFilter) -> Result<Vec<Chann
     };
     let found: Vec<ChannelRow> = types.map(channel).zip(stored.iter().map(row)).collect();
     let entries = describe(node, &found).await?.into_iter().zip(found).zip(is_known);
-    let exists = |entry: &ChannelLine| entry.last_msg_seq > 0 || entry.subscriber_count + entry.allowlist_count + entry.denylist_count > 0;
-    let matching = entries.filter(|((entry, (channel, row)), is_known)| (*is_known || exists(entry)) && filter.matches_row(channel, row));
+    let exists = |entry: &ChannelLine| {
+        entry.last_msg_seq > 0 || entry.subscriber_count + entry.allowlist_count + entry.denylist_count > 0
+    };
+    let matching = entries
+        .filter(|((entry, (channel, row)), is_known)| (*is_known || exists(entry)) && filter.matches_row(channel, row));
     Ok(matching.map(|((entry, _), _)| entry).collect())
 }
 
@@ -124,7 +140,9 @@ async fn describe(node: &dyn Node, found: &[ChannelRow]) -> Result<Vec<ChannelLi
     let mut entries = Vec::with_capacity(found.len());
     for chunk in found.chunks(QUERIES_PER_LOOKUP / 4) {
         let queries_for = |(channel, _): &ChannelRow| {
-            let count = |list: pb::List| pb::query::Of::Count(pb::ListKey { list: list.into(), channel: Some(channel.clone()) });
+            let count = |list: pb::List| {
+                pb::query::Of::Count(pb::ListKey { list: list.into(), channel: Some(channel.clone()) })
+            };
             let head = pb::HeadOf { channel: Some(channel.clone()), ..pb::HeadOf::default() };
             [count(pb::List::Subscribers), count(pb::List::Allow), count(pb::List::Deny), pb::query::Of::Head(head)]
         };
@@ -165,28 +183,39 @@ fn to_entry((channel, row): &ChannelRow, responses: &[pb::Answer]) -> ChannelLin
 }
 
 /// `GET /cluster/nodes/{id}/channels`: all channels with messages.
-pub async fn list_on_node(services: Services<'_>, filter: &ChannelFilter, paging: Paging) -> Result<PlacedChannels, ApiError> {
+pub async fn list_on_node(
+    services: Services<'_>,
+    filter: &ChannelFilter,
+    paging: Paging,
+) -> Result<PlacedChannels, ApiError> {
     let _permit = services.permits.acquire_for_scan().await;
     let to_api_error = |err| internal_error(INTERNAL, &err);
     let (found, total, more) = if filter.channel_id.is_empty() {
-        let (found, total, more) = read_page_by_age(services, filter.channel_type.into(), paging).await.map_err(to_api_error)?;
+        let (found, total, more) =
+            read_page_by_age(services, filter.channel_type.into(), paging).await.map_err(to_api_error)?;
         (found, Some(total), more)
     } else {
-        let mut found =
-            bucket_channels(services.monitor, Bucket::for_key(base_id(&filter.channel_id)).index()).await.map_err(to_api_error)?;
-        found.retain(|channel| channel.id == filter.channel_id && [0, channel.r#type].contains(&filter.channel_type.into()));
+        let mut found = bucket_channels(services.monitor, Bucket::for_key(base_id(&filter.channel_id)).index())
+            .await
+            .map_err(to_api_error)?;
+        found.retain(|channel| {
+            channel.id == filter.channel_id && [0, channel.r#type].contains(&filter.channel_type.into())
+        });
         (found, None, false)
     };
     let (heads, node_id) = (read_heads(services.node, &found).await.map_err(to_api_error)?, services.config.node.0);
     let with_messages = found.into_iter().zip(heads).filter(|(_, head)| head.last > 0);
     let data: Vec<_> = with_messages
-        .map(|(channel, head)| to_placed_channel(node_id, sort_key_for(head.first_ms, &channel.id, channel.r#type), channel, &head))
+        .map(|(channel, head)| {
+            to_placed_channel(node_id, sort_key_for(head.first_ms, &channel.id, channel.r#type), channel, &head)
+        })
         .collect();
     let total = total.map_or(data.len(), |total| usize::try_from(total).unwrap_or(usize::MAX));
     Ok(PlacedChannels { total, more: more.into(), running: total, data })
 }
 
-/// Reads a page of all channels of a type (0: all types). Also returns their total number, and whether there are more pages.
+/// Reads a page of all channels of a type (0: all types). Also returns their total number, and whether there are more
+/// pages.
 async fn read_page_by_age(
     services: Services<'_>,
     channel_type: u32,
@@ -195,14 +224,24 @@ async fn read_page_by_age(
     let age_page = Some(pb::AgePage { beside: paging.offset, newer: paging.newer });
     let limit = u32::try_from(paging.limit).unwrap_or(u32::MAX);
     let type_filter = Some(channel_type).filter(|type_filter| *type_filter != 0);
-    match services.monitor.newest(pb::NewestRequest { page: age_page, limit, sub: type_filter, ..Default::default() }).await {
+    match services
+        .monitor
+        .newest(pb::NewestRequest { page: age_page, limit, sub: type_filter, ..Default::default() })
+        .await
+    {
         Ok(reply) => {
             let channel = |row: pb::PutRow| row.key.map(|key| pb::ChannelRef { id: key.id, r#type: key.sub });
             Ok((reply.rows.into_iter().filter_map(channel).collect(), reply.total, reply.more))
         }
         Err(err) if is_sort_unavailable(&err) => {
             let last_bucket = Some(u32::from(BUCKETS) - 1);
-            let request = pb::ChannelsRequest { limit, through: last_bucket, r#type: channel_type, by_age: age_page, ..Default::default() };
+            let request = pb::ChannelsRequest {
+                limit,
+                through: last_bucket,
+                r#type: channel_type,
+                by_age: age_page,
+                ..Default::default()
+            };
             let reply = services.monitor.channels(request).await?;
             Ok((reply.channels, reply.total.unwrap_or_default(), !reply.next.is_empty()))
         }
@@ -214,7 +253,8 @@ async fn read_heads(node: &dyn Node, channels: &[pb::ChannelRef]) -> Result<Vec<
     let head_query = |channel: &pb::ChannelRef| pb::HeadOf { channel: Some(channel.clone()), ..pb::HeadOf::default() };
     let mut heads = Vec::with_capacity(channels.len());
     for chunk in channels.chunks(QUERIES_PER_LOOKUP) {
-        let queries = chunk.iter().map(|channel| pb::Query { of: Some(pb::query::Of::Head(head_query(channel))) }).collect();
+        let queries =
+            chunk.iter().map(|channel| pb::Query { of: Some(pb::query::Of::Head(head_query(channel))) }).collect();
         heads.extend(lookup_all(node, queries).await?.into_iter().map(|response| response.head.unwrap_or_default()));
     }
     Ok(heads)
@@ -300,7 +340,10 @@ pub async fn replicas(services: Services<'_>, channel: &ChannelKey) -> Result<Ve
     let replica = replica(services, channel).await?;
     let elapsed_ms = unix_ms().saturating_sub(replica.last_msg_time / 1_000_000);
     let last_msg_time_format = format_duration(u64::try_from(elapsed_ms).unwrap_or(0) / 1000);
-    Ok(vec![ChannelReplica { part: Some(ChannelPart { role: 3, role_format: "leader", last_msg_time_format }), ..replica }])
+    Ok(vec![ChannelReplica {
+        part: Some(ChannelPart { role: 3, role_format: "leader", last_msg_time_format }),
+        ..replica
+    }])
 }
 
 /// `POST /cluster/channel/status`.

@@ -21,9 +21,9 @@ const READ_FAILED: &str = "查询消息失败！";
 /// Maximum number of messages that are checked as candidates for a rounded `offset_message_id`.
 const CURSOR_CANDIDATES_MAX: u32 = 20;
 
-/// `GET /cluster/messages`: messages that match all filters, newest first. Channel type 0 means all channels with this id. Messages that are not
-/// found within [`SEARCH_TIME_LIMIT`] are left out. `id`: filter by message id, which may be rounded; 0: no filter. `cursor_id`: id of the message at which
-/// the previous page ended.
+/// `GET /cluster/messages`: messages that match all filters, newest first. Channel type 0 means all channels with this
+/// id. Messages that are not found within [`SEARCH_TIME_LIMIT`] are left out. `id`: filter by message id, which may be
+/// rounded; 0: no filter. `cursor_id`: id of the message at which the previous page ended.
 pub async fn search(
     services: Services<'_>,
     mut filter: pb::SearchRequest,
@@ -45,7 +45,8 @@ pub async fn search(
         data = find_matching(services, pb::SearchRequest { ids: id_range(fallback), ..filter }, deadline).await?;
     }
     let literal = id.literal.to_string();
-    // A query does not show whether a program has rounded the id. If a message has exactly this id, return only that message.
+    // A query does not show whether a program has rounded the id. If a message has exactly this id, return only that
+    // message.
     if data.iter().any(|entry| entry.message_id == literal) {
         data.retain(|entry| entry.message_id == literal);
     }
@@ -57,23 +58,42 @@ fn id_range(id: RequestedId) -> Option<pb::IdRange> {
     (!id.is_exact()).then_some(pb::IdRange { first: id.first, last: id.last })
 }
 
-async fn find_matching(services: Services<'_>, filter: pb::SearchRequest, deadline: Instant) -> Result<Vec<MessageLine>, ApiError> {
+async fn find_matching(
+    services: Services<'_>,
+    filter: pb::SearchRequest,
+    deadline: Instant,
+) -> Result<Vec<MessageLine>, ApiError> {
     let is_any_type = filter.channel.as_ref().is_some_and(|channel| channel.r#type == 0);
-    let found = if is_any_type { find_in_any_type(services, filter, deadline).await } else { find(services, filter, deadline).await };
+    let found = if is_any_type {
+        find_in_any_type(services, filter, deadline).await
+    } else {
+        find(services, filter, deadline).await
+    };
     found.map_err(|err| internal_error(READ_FAILED, &err))
 }
 
-/// Finds the exact id of the message at which the previous page ended. If a program has rounded the id, the sequence selects the
-/// right candidate. Otherwise the page could begin anywhere.
-async fn resolve_cursor_id(services: Services<'_>, filter: &pb::SearchRequest, cursor_id: RequestedId, seq: u32) -> Result<i64, ApiError> {
+/// Finds the exact id of the message at which the previous page ended. If a program has rounded the id, the sequence
+/// selects the right candidate. Otherwise the page could begin anywhere.
+async fn resolve_cursor_id(
+    services: Services<'_>,
+    filter: &pb::SearchRequest,
+    cursor_id: RequestedId,
+    seq: u32,
+) -> Result<i64, ApiError> {
     let Some(ids) = id_range(cursor_id) else { return Ok(cursor_id.literal) };
     let channel = filter.channel.clone().filter(|channel| channel.r#type != 0);
-    let request =
-        pb::SearchRequest { channel, message_id: cursor_id.literal, ids: Some(ids), limit: CURSOR_CANDIDATES_MAX, ..Default::default() };
+    let request = pb::SearchRequest {
+        channel,
+        message_id: cursor_id.literal,
+        ids: Some(ids),
+        limit: CURSOR_CANDIDATES_MAX,
+        ..Default::default()
+    };
     let reply = services.monitor.search(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     let candidate_id = |found: &pb::Found| {
         let records = StoredMessage::read_all(&found.record).ok()?;
-        let stored_message = records.first().filter(|stored_message| seq == 0 || stored_message.message_seq == u64::from(seq))?;
+        let stored_message =
+            records.first().filter(|stored_message| seq == 0 || stored_message.message_seq == u64::from(seq))?;
         Some(stored_message.message.message_id)
     };
     let ids: Vec<i64> = reply.messages.iter().filter_map(candidate_id).collect();
@@ -91,7 +111,11 @@ async fn resolve_cursor_id(services: Services<'_>, filter: &pb::SearchRequest, c
 }
 
 /// Finds messages in all channels with the given id, whatever their type, newest first.
-async fn find_in_any_type(services: Services<'_>, filter: pb::SearchRequest, deadline: Instant) -> Result<Vec<MessageLine>, NodeError> {
+async fn find_in_any_type(
+    services: Services<'_>,
+    filter: pb::SearchRequest,
+    deadline: Instant,
+) -> Result<Vec<MessageLine>, NodeError> {
     let id = filter.channel.clone().unwrap_or_default().id;
     let (limit, mut data) = (usize::try_from(filter.limit).unwrap_or(usize::MAX), Vec::new());
     let mut channels = paging::bucket_channels(services.monitor, Bucket::for_key(base_id(&id)).index()).await?;
@@ -111,7 +135,11 @@ async fn find_in_any_type(services: Services<'_>, filter: pb::SearchRequest, dea
 }
 
 /// Messages of one channel or of all, newest first.
-async fn find(services: Services<'_>, mut filter: pb::SearchRequest, deadline: Instant) -> Result<Vec<MessageLine>, NodeError> {
+async fn find(
+    services: Services<'_>,
+    mut filter: pb::SearchRequest,
+    deadline: Instant,
+) -> Result<Vec<MessageLine>, NodeError> {
     resolve_start(services, &mut filter).await?;
     let (newer, mut data) = (filter.newer, Vec::new());
     loop {
@@ -130,12 +158,21 @@ async fn find(services: Services<'_>, mut filter: pb::SearchRequest, deadline: I
     }
 }
 
-/// Adds the message id to a start position that has only a sequence. If there is no such message, removes the start position.
+/// Adds the message id to a start position that has only a sequence. If there is no such message, removes the start
+/// position.
 async fn resolve_start(services: Services<'_>, filter: &mut pb::SearchRequest) -> Result<(), NodeError> {
     let Some(position) = filter.from.as_mut().filter(|position| position.message_id == 0) else { return Ok(()) };
-    let request = pb::FindRequest { channel: filter.channel.clone(), seqs: vec![position.seq], ..pb::FindRequest::default() };
-    let found = if filter.channel.is_some() && position.seq > 0 { services.node.find(request).await?.records } else { Vec::new().into() };
-    match StoredMessage::read_all(&found).ok().and_then(|found| found.first().map(|stored_message| stored_message.message.message_id)) {
+    let request =
+        pb::FindRequest { channel: filter.channel.clone(), seqs: vec![position.seq], ..pb::FindRequest::default() };
+    let found = if filter.channel.is_some() && position.seq > 0 {
+        services.node.find(request).await?.records
+    } else {
+        Vec::new().into()
+    };
+    match StoredMessage::read_all(&found)
+        .ok()
+        .and_then(|found| found.first().map(|stored_message| stored_message.message.message_id))
+    {
         Some(message_id) => position.message_id = message_id,
         None => filter.from = None,
     }

@@ -30,7 +30,10 @@ impl<'a> NewestFirstReader<'a> {
     }
 
     /// Returns the next rows. `None`: the page is complete.
-    pub(super) async fn next_rows<T>(&mut self, collector: &PageCollector<T>) -> Result<Option<Vec<pb::PutRow>>, ApiError> {
+    pub(super) async fn next_rows<T>(
+        &mut self,
+        collector: &PageCollector<T>,
+    ) -> Result<Option<Vec<pb::PutRow>>, ApiError> {
         if let Some(request) = self.next_request.take() {
             if collector.is_full() {
                 return Ok(None);
@@ -40,22 +43,28 @@ impl<'a> NewestFirstReader<'a> {
                     self.has_started = true;
                     let page = request.page.map(|page| pb::AgePage { beside: reply.beside, ..page });
                     // Read more rows each time, because few of them match the filters.
-                    let limit = request.limit.saturating_mul(2).min(u32::try_from(LIST_PAGE_SIZE_MAX).unwrap_or(u32::MAX));
+                    let limit =
+                        request.limit.saturating_mul(2).min(u32::try_from(LIST_PAGE_SIZE_MAX).unwrap_or(u32::MAX));
                     self.next_request = reply.more.then_some(pb::NewestRequest { page, limit, ..request });
                     return Ok(Some(reply.rows));
                 }
-                Err(err) if !self.has_started && is_sort_unavailable(&err) => self.fallback_scan = Some(BucketScan::default()),
+                Err(err) if !self.has_started && is_sort_unavailable(&err) => {
+                    self.fallback_scan = Some(BucketScan::default())
+                }
                 Err(err) => return Err(internal_error(INTERNAL, &err)),
             }
         }
         match &mut self.fallback_scan {
-            Some(fallback_scan) => fallback_scan.next_batch(|bucket| bucket_rows(self.services.monitor, self.table, bucket)).await,
+            Some(fallback_scan) => {
+                fallback_scan.next_batch(|bucket| bucket_rows(self.services.monitor, self.table, bucket)).await
+            }
             None => Ok(None),
         }
     }
 }
 
-/// Whether the cluster daemon cannot sort the rows: there are too many, it is overloaded, or it is of an earlier release.
+/// Whether the cluster daemon cannot sort the rows: there are too many, it is overloaded, or it is of an earlier
+/// release.
 pub(super) fn is_sort_unavailable(err: &NodeError) -> bool {
     match err {
         NodeError::Cluster(call) => matches!(call.code(), pb::Code::TooLarge | pb::Code::Overloaded),

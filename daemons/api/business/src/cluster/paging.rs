@@ -1,5 +1,5 @@
-//! Pagination of lists that are sorted newest first. The tables are sorted by key, so all rows are read, and only the entries of the page are kept.
-//! The sort key of an entry is derived from its time.
+//! Pagination of lists that are sorted newest first. The tables are sorted by key, so all rows are read, and only the
+//! entries of the page are kept. The sort key of an entry is derived from its time.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,8 @@ impl<T> PageCollector<T> {
         Self { paging, entries: BTreeMap::new(), insert_count: 0 }
     }
 
-    /// Keeps an entry while it belongs to the page. One entry more than `limit` is kept, which shows that there are more pages.
+    /// Keeps an entry while it belongs to the page. One entry more than `limit` is kept, which shows that there are
+    /// more pages.
     pub(super) fn insert(&mut self, sort_key: i64, entry: T) {
         let Paging { offset, newer, limit } = self.paging;
         if offset == 0 || if newer { sort_key > offset } else { sort_key < offset } {
@@ -102,8 +103,12 @@ impl BucketScan {
         }
         let buckets = self.next_bucket..(self.next_bucket + LIST_BUCKET_CONCURRENCY).min(BUCKETS);
         self.next_bucket = buckets.end;
-        let found: Vec<T> =
-            try_join_all(buckets.map(read_bucket)).await.map_err(|err| internal_error(INTERNAL, &err))?.into_iter().flatten().collect();
+        let found: Vec<T> = try_join_all(buckets.map(read_bucket))
+            .await
+            .map_err(|err| internal_error(INTERNAL, &err))?
+            .into_iter()
+            .flatten()
+            .collect();
         self.rows_scanned += found.len();
         Ok(Some(found))
     }
@@ -115,7 +120,13 @@ pub async fn bucket_rows(monitor: &dyn Monitor, table: pb::Table, bucket: u16) -
     loop {
         let after = rows.last().and_then(|row| row.key.clone());
         let page = monitor
-            .rows(pb::RowsRequest { table: table.into(), bucket: bucket.into(), after, limit: ROWS_PAGE, ..Default::default() })
+            .rows(pb::RowsRequest {
+                table: table.into(),
+                bucket: bucket.into(),
+                after,
+                limit: ROWS_PAGE,
+                ..Default::default()
+            })
             .await?;
         let more = page.more && !page.rows.is_empty();
         rows.extend(page.rows);
@@ -129,7 +140,9 @@ pub async fn bucket_rows(monitor: &dyn Monitor, table: pb::Table, bucket: u16) -
 pub async fn bucket_channels(monitor: &dyn Monitor, bucket: u16) -> Result<Vec<pb::ChannelRef>, NodeError> {
     let (mut channels, mut after) = (Vec::new(), Vec::new());
     loop {
-        let page = monitor.channels(pb::ChannelsRequest { bucket: bucket.into(), after, limit: ROWS_PAGE, ..Default::default() }).await?;
+        let page = monitor
+            .channels(pb::ChannelsRequest { bucket: bucket.into(), after, limit: ROWS_PAGE, ..Default::default() })
+            .await?;
         channels.extend(page.channels);
         if page.next.is_empty() {
             return Ok(channels);

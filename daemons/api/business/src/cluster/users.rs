@@ -35,18 +35,27 @@ pub async fn list_users(services: Services<'_>, uid: &str, paging: Paging) -> Re
     };
     if uid.is_empty() {
         let _permit = services.permits.acquire_for_scan().await;
-        let mut reader =
-            NewestFirstReader::new(services, pb::NewestRequest { table: pb::Table::User.into(), ..Default::default() }, paging);
+        let mut reader = NewestFirstReader::new(
+            services,
+            pb::NewestRequest { table: pb::Table::User.into(), ..Default::default() },
+            paging,
+        );
         while let Some(found) = reader.next_rows(&collector).await? {
-            found.into_iter().filter_map(|row| Some((row.key?.id, row.value))).for_each(|(uid, value)| insert(&mut collector, uid, &value));
+            found
+                .into_iter()
+                .filter_map(|row| Some((row.key?.id, row.value)))
+                .for_each(|(uid, value)| insert(&mut collector, uid, &value));
         }
-    } else if let Some(value) = read_row(services, pb::Table::User, uid).await.map_err(|err| internal_error(INTERNAL, &err))? {
+    } else if let Some(value) =
+        read_row(services, pb::Table::User, uid).await.map_err(|err| internal_error(INTERNAL, &err))?
+    {
         insert(&mut collector, uid.to_owned(), &value);
     }
     let (found, more) = collector.finish();
     let mut data = Vec::with_capacity(found.len());
     for chunk in found.chunks(USER_DETAILS_CONCURRENCY) {
-        let entries = try_join_all(chunk.iter().map(|(sort_key, (uid, row))| describe_user(services, *sort_key, uid, row))).await;
+        let entries =
+            try_join_all(chunk.iter().map(|(sort_key, (uid, row))| describe_user(services, *sort_key, uid, row))).await;
         data.extend(entries.map_err(|err| internal_error(INTERNAL, &err))?);
     }
     Ok(Listed { total: 0, more: more.into(), data })
@@ -58,7 +67,12 @@ async fn read_row(services: Services<'_>, table: pb::Table, uid: &str) -> Result
     Ok(lookup_all(services.node, vec![query]).await?.pop().and_then(|response| response.value))
 }
 
-async fn describe_user(services: Services<'_>, sort_key: i64, uid: &str, row: &pb::UserRow) -> Result<UserLine, NodeError> {
+async fn describe_user(
+    services: Services<'_>,
+    sort_key: i64,
+    uid: &str,
+    row: &pb::UserRow,
+) -> Result<UserLine, NodeError> {
     let devices = read_devices(services, uid).await?;
     let conns = services.node.online_conns(vec![uid.to_owned()]).await?;
     Ok(UserLine {
@@ -76,21 +90,30 @@ async fn describe_user(services: Services<'_>, sort_key: i64, uid: &str, row: &p
     })
 }
 
-/// Reads the devices of a user. Their rows are next to each other, ordered by device class. Class 0 is read by its key, the others in pages after it.
+/// Reads the devices of a user. Their rows are next to each other, ordered by device class. Class 0 is read by its key,
+/// the others in pages after it.
 pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Device>, NodeError> {
     let first = read_row(services, pb::Table::Device, uid).await?;
-    let mut devices: Vec<Device> = first.and_then(|value| Some((0, pb::DeviceRow::decode(&*value).ok()?))).into_iter().collect();
+    let mut devices: Vec<Device> =
+        first.and_then(|value| Some((0, pb::DeviceRow::decode(&*value).ok()?))).into_iter().collect();
     let table = pb::Table::Device.into();
     let mut after = pb::RowKey { table, id: uid.to_owned(), sub: 0 };
     loop {
         let bucket = Bucket::for_key(uid).index().into();
         let page = services
             .monitor
-            .rows(pb::RowsRequest { table, bucket, after: Some(after.clone()), limit: DEVICES_PAGE, ..Default::default() })
+            .rows(pb::RowsRequest {
+                table,
+                bucket,
+                after: Some(after.clone()),
+                limit: DEVICES_PAGE,
+                ..Default::default()
+            })
             .await?;
         let more = page.more;
         let found: Vec<_> = page.rows.into_iter().filter_map(|row| Some((row.key?, row.value))).collect();
-        let (last, all_same_user) = (found.last().map(|(key, _)| key.clone()), found.iter().all(|(key, _)| key.id == uid));
+        let (last, all_same_user) =
+            (found.last().map(|(key, _)| key.clone()), found.iter().all(|(key, _)| key.id == uid));
         let user_rows = found.into_iter().take_while(|(key, _)| key.id == uid);
         devices.extend(user_rows.filter_map(|(key, value)| Some((key.sub, pb::DeviceRow::decode(&*value).ok()?))));
         match last {
@@ -100,7 +123,8 @@ pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Devic
     }
 }
 
-/// `GET /cluster/devices`: devices of one user or of all users. `flag`: only this class. If `show_tokens` is set, the response shows the tokens.
+/// `GET /cluster/devices`: devices of one user or of all users. `flag`: only this class. If `show_tokens` is set, the
+/// response shows the tokens.
 pub async fn list_devices(
     services: Services<'_>,
     uid: &str,
@@ -137,13 +161,23 @@ pub async fn list_devices(
         return Err(ApiError::bad_request("not found"));
     }
     let uids: BTreeSet<String> = found.iter().map(|(_, (uid, ..))| uid.clone()).collect();
-    let conns = services.node.online_conns(uids.into_iter().collect()).await.map_err(|err| internal_error(INTERNAL, &err))?;
-    let data =
-        found.into_iter().map(|(sort_key, (uid, class, row))| describe_device(sort_key, uid, class, row, &conns, show_tokens)).collect();
+    let conns =
+        services.node.online_conns(uids.into_iter().collect()).await.map_err(|err| internal_error(INTERNAL, &err))?;
+    let data = found
+        .into_iter()
+        .map(|(sort_key, (uid, class, row))| describe_device(sort_key, uid, class, row, &conns, show_tokens))
+        .collect();
     Ok(Listed { total: 0, more: more.into(), data })
 }
 
-fn describe_device(sort_key: i64, uid: String, class: u32, row: pb::DeviceRow, conns: &[OnlineConn], show_tokens: bool) -> DeviceLine {
+fn describe_device(
+    sort_key: i64,
+    uid: String,
+    class: u32,
+    row: pb::DeviceRow,
+    conns: &[OnlineConn],
+    show_tokens: bool,
+) -> DeviceLine {
     let device_flag_format = match class {
         0 => "APP".to_owned(),
         1 => "WEB".to_owned(),
@@ -167,7 +201,8 @@ fn describe_device(sort_key: i64, uid: String, class: u32, row: pb::DeviceRow, c
     }
 }
 
-/// `GET /cluster/conversations`: conversations of one user, newest first, or of all users who have received a token. `page` counts from 1.
+/// `GET /cluster/conversations`: conversations of one user, newest first, or of all users who have received a token.
+/// `page` counts from 1.
 pub async fn list_conversations(
     services: Services<'_>,
     uid: &str,
@@ -207,7 +242,8 @@ async fn all_conversations(services: Services<'_>, min_count: usize) -> Result<V
 }
 
 async fn user_conversations(services: Services<'_>, uid: &str) -> Result<Vec<ConversationLine>, ApiError> {
-    let entries = list_newest(services.node, services.permits, uid).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let entries =
+        list_newest(services.node, services.permits, uid).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     Ok(entries.iter().map(|entry| describe_conversation(uid, entry)).collect())
 }
 

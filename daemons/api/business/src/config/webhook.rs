@@ -19,10 +19,11 @@ pub struct Webhook {
     pub push_interval: Duration,
     /// Largest number of messages in one request, at least 1.
     pub batch_size: usize,
-    /// An event becomes a dead letter after this many refusals, provided that the backend accepts other events in between. 0: never.
+    /// An event becomes a dead letter after this many refusals, provided that the backend accepts other events in
+    /// between. 0: never.
     pub refusals_max: u32,
-    /// Age of the oldest messages that can be sent again. 0: messages are not kept for this purpose, so only those that are still in the journal can
-    /// be sent again.
+    /// Age of the oldest messages that can be sent again. 0: messages are not kept for this purpose, so only those that
+    /// are still in the journal can be sent again.
     pub replay_window: Duration,
     /// `webhook.offlineAfter`: time after which an unacknowledged message is reported as `msg.offline`.
     pub offline_after: Option<Duration>,
@@ -108,7 +109,11 @@ impl Webhook {
             batch_size: to_usize(webhook.msg_notify_event_count_per_push).max(1),
             refusals_max: webhook.msg_notify_event_retry_max_count.0,
             offline_after: webhook.offline_after.filter(|time| !time.is_zero()),
-            replay_window: webhook.replay_for.unwrap_or(if webhook.endpoints.is_empty() { Duration::ZERO } else { WEBHOOK_REPLAY_WINDOW }),
+            replay_window: webhook.replay_for.unwrap_or(if webhook.endpoints.is_empty() {
+                Duration::ZERO
+            } else {
+                WEBHOOK_REPLAY_WINDOW
+            }),
         })
     }
 }
@@ -166,7 +171,11 @@ fn validate_host_port(key: &str, addr: &str) -> Result<String, ConfigError> {
         .rsplit_once(':')
         .and_then(|(host, port)| (!host.is_empty() && !host.contains('/')).then(|| port.parse::<u16>().ok()).flatten());
     let is_valid = port.is_some() && format!("http://{addr}").parse::<tonic::transport::Uri>().is_ok();
-    if is_valid { Ok(addr.to_owned()) } else { Err(ConfigError::InvalidHostPort { key: key.to_owned(), value: addr.to_owned() }) }
+    if is_valid {
+        Ok(addr.to_owned())
+    } else {
+        Err(ConfigError::InvalidHostPort { key: key.to_owned(), value: addr.to_owned() })
+    }
 }
 
 #[cfg(test)]
@@ -174,8 +183,12 @@ mod tests {
     use super::*;
 
     fn webhook(http: &str, grpc: &str, focus: &[&str], urls: &[&str]) -> Result<Webhook, ConfigError> {
-        let endpoint =
-            |url: &&str| wk_config::Endpoint { name: "a".into(), url: (*url).into(), channel_types: vec![2], ..Default::default() };
+        let endpoint = |url: &&str| wk_config::Endpoint {
+            name: "a".into(),
+            url: (*url).into(),
+            channel_types: vec![2],
+            ..Default::default()
+        };
         let webhook = wk_config::Webhook {
             http_addr: http.into(),
             grpc_addr: grpc.into(),
@@ -195,12 +208,20 @@ mod tests {
         let (http, grpc) = (Address::Http("http://b/x".into()), Address::Grpc("b:1".into()));
         assert_eq!(addresses("", "", &[]), []);
         assert_eq!(addresses("http://b/x", "", &[]), [("default".into(), http.clone())]);
-        assert_eq!(addresses("http://b/x", "b:1", &["http://b/x"]), [("default".into(), grpc.clone()), ("a".into(), http)]);
+        assert_eq!(
+            addresses("http://b/x", "b:1", &["http://b/x"]),
+            [("default".into(), grpc.clone()), ("a".into(), http)]
+        );
         assert_eq!(addresses("", "", &["grpc://b:1"]), [("a".into(), grpc)]);
         let filtered = webhook("http://b/x", "", &["msg.offline", "msg.notify"], &["http://b"]).unwrap();
         let [default_endpoint, extra] = filtered.endpoints.as_slice() else { unreachable!("{filtered:?}") };
         assert_eq!(
-            (default_endpoint.wants_notify, default_endpoint.wants_offline, default_endpoint.wants_online_status, filtered.batch_size),
+            (
+                default_endpoint.wants_notify,
+                default_endpoint.wants_offline,
+                default_endpoint.wants_online_status,
+                filtered.batch_size
+            ),
             (true, true, false, 100)
         );
         assert!(

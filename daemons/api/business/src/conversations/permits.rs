@@ -1,5 +1,6 @@
-//! State shared by reads of conversations. Permits limit parallel reads, so that many users who reconnect at once do not slow down messages. The
-//! order of a user's conversations is cached, so that no conversation is skipped between two pages.
+//! State shared by reads of conversations. Permits limit parallel reads, so that many users who reconnect at once do
+//! not slow down messages. The order of a user's conversations is cached, so that no conversation is skipped between
+//! two pages.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -20,8 +21,8 @@ pub struct ReadPermits(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     semaphore: Arc<Semaphore>,
-    /// One lock for each bucket of users. So each user has one read at a time, and memory does not grow with the number of users. The last lock is
-    /// for [`ReadPermits::acquire_for_scan`].
+    /// One lock for each bucket of users. So each user has one read at a time, and memory does not grow with the number
+    /// of users. The last lock is for [`ReadPermits::acquire_for_scan`].
     user_locks: Box<[tokio::sync::Mutex<()>]>,
     /// Locked for a few instructions only.
     order_cache: Mutex<OrderCache>,
@@ -47,7 +48,8 @@ impl ReadPermits {
         }))
     }
 
-    /// Waits for a permit. The user's own lock comes first, so that waiting requests of one user take no permits from others.
+    /// Waits for a permit. The user's own lock comes first, so that waiting requests of one user take no permits from
+    /// others.
     ///
     /// # Cancel safety
     /// Cancelling gives the place in the queue back.
@@ -69,7 +71,8 @@ impl ReadPermits {
         ReadPermit { _user_guard: user_guard, _permit: memory_budget::YieldablePermit::new(permit) }
     }
 
-    /// Caches the order of a user's conversations for the next pages. `cache_key` identifies the user, the filters and the page size.
+    /// Caches the order of a user's conversations for the next pages. `cache_key` identifies the user, the filters and
+    /// the page size.
     pub fn cache_order(&self, cache_key: &str, order: Vec<ChannelKey>) {
         self.0.order_cache.lock().put(cache_key, order.into(), Instant::now());
     }
@@ -108,11 +111,13 @@ impl OrderCache {
         self.by_key.get(key).map(|(_, order)| Arc::clone(order))
     }
 
-    /// Drops expired orders, and the oldest ones while there are too many channels. If a user's order was dropped, the conversations are sorted again
-    /// for the next page.
+    /// Drops expired orders, and the oldest ones while there are too many channels. If a user's order was dropped, the
+    /// conversations are sorted again for the next page.
     fn evict(&mut self, now: Instant) {
         while let Some((queued_at, key)) = self.expiry_queue.front() {
-            if self.channel_count <= ORDER_CACHE_CHANNELS_MAX && now.saturating_duration_since(*queued_at) < ORDER_CACHE_TTL {
+            if self.channel_count <= ORDER_CACHE_CHANNELS_MAX
+                && now.saturating_duration_since(*queued_at) < ORDER_CACHE_TTL
+            {
                 return;
             }
             let (queued_at, key) = (*queued_at, key.clone());
@@ -184,6 +189,9 @@ mod tests {
         for bucket in 0..BUCKETS {
             drop(permits.acquire_stripe(bucket).await);
         }
-        assert!(tokio::time::timeout(Duration::from_millis(20), permits.acquire_for_scan()).await.is_err(), "one at a time");
+        assert!(
+            tokio::time::timeout(Duration::from_millis(20), permits.acquire_for_scan()).await.is_err(),
+            "one at a time"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Read positions of the members of a channel (`docs/protocol/http.md` §5). The cost depends on the size of the page, not on the number of members.
+//! Read positions of the members of a channel (`docs/protocol/http.md` §5). The cost depends on the size of the page,
+//! not on the number of members.
 
 use std::collections::HashSet;
 
@@ -27,7 +28,9 @@ pub async fn list_readers(
     if limit > READERS_MAX {
         return Err(ApiError::Refused(format!("limit: at most {READERS_MAX}").into()));
     }
-    read_page(node, &channel, after, if limit == 0 { READERS_PAGE } else { limit }).await.map_err(|err| internal_error(READ_FAILED, &err))
+    read_page(node, &channel, after, if limit == 0 { READERS_PAGE } else { limit })
+        .await
+        .map_err(|err| internal_error(READ_FAILED, &err))
 }
 
 /// `POST /message/readers`: the number of members who have read each message.
@@ -37,9 +40,15 @@ pub async fn count_readers(node: &dyn Node, request: CountReaders) -> Result<Cou
 }
 
 /// Like [`count_readers`], for `login_uid` on the port for clients, who may read the channel.
-pub async fn count_readers_for_user(node: &dyn Node, channel: &ChannelKey, request: CountReaders) -> Result<CountedReaders, ApiError> {
+pub async fn count_readers_for_user(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    request: CountReaders,
+) -> Result<CountedReaders, ApiError> {
     reject_temp_channel(channel)?;
-    let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel)
+        .await
+        .map_err(|err| internal_error(READ_FAILED, &err))?;
     let mut counts = count_readers_in(node, channel, request).await?;
     counts.messages.retain(|message| message.message_seq > hidden_seq);
     Ok(counts)
@@ -53,14 +62,16 @@ fn reject_temp_channel(channel: &ChannelKey) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Hides the messages up to `hidden_seq`, which belong to an erased user with the same uid. Until there is a newer one, the chat looks unused.
+/// Hides the messages up to `hidden_seq`, which belong to an erased user with the same uid. Until there is a newer one,
+/// the chat looks unused.
 fn hide_erased_history(page: &mut Readers, hidden_seq: u32) {
     if hidden_seq == 0 {
         return;
     }
     let newer_count = page.last_msg_seq.saturating_sub(hidden_seq);
     for member in &mut page.members {
-        member.read_to_msg_seq = member.read_to_msg_seq.filter(|_| newer_count > 0).map(|seq| if seq > hidden_seq { seq } else { 0 });
+        member.read_to_msg_seq =
+            member.read_to_msg_seq.filter(|_| newer_count > 0).map(|seq| if seq > hidden_seq { seq } else { 0 });
         member.unread = member.unread.filter(|_| newer_count > 0).map(|unread| unread.min(newer_count));
         member.joined_after_msg_seq = member.joined_after_msg_seq.filter(|seq| *seq > hidden_seq);
     }
@@ -69,12 +80,19 @@ fn hide_erased_history(page: &mut Readers, hidden_seq: u32) {
     }
 }
 
-async fn count_readers_in(node: &dyn Node, channel: &ChannelKey, request: CountReaders) -> Result<CountedReaders, ApiError> {
+async fn count_readers_in(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    request: CountReaders,
+) -> Result<CountedReaders, ApiError> {
     if request.message_seqs.len() > READER_COUNT_MESSAGES_MAX {
         return Err(ApiError::Refused(format!("message_seqs: at most {READER_COUNT_MESSAGES_MAX}").into()));
     }
-    let readers_request =
-        pb::ReadersRequest { channel: Some(channel_ref(channel)), message_seqs: request.message_seqs, without: request.login_uid };
+    let readers_request = pb::ReadersRequest {
+        channel: Some(channel_ref(channel)),
+        message_seqs: request.message_seqs,
+        without: request.login_uid,
+    };
     let reply = node.readers(readers_request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     let to_count = |message: pb::ReadBy| ReadersOfMessage {
         message_seq: message.message_seq,
@@ -91,8 +109,9 @@ pub async fn read_page(node: &dyn Node, channel: &ChannelKey, after: &str, limit
     Ok(Readers { status: 200, last_msg_seq, more: more.into(), members })
 }
 
-/// Like [`read_page`], for a user on the port for clients. Any user can name any other one as the partner of a chat. So the partner is shown as online
-/// or offline only after reading or writing in this chat, and only while the user may write to it.
+/// Like [`read_page`], for a user on the port for clients. Any user can name any other one as the partner of a chat. So
+/// the partner is shown as online or offline only after reading or writing in this chat, and only while the user may
+/// write to it.
 pub async fn read_page_for_user(
     node: &dyn Node,
     uid: &str,
@@ -104,7 +123,8 @@ pub async fn read_page_for_user(
     reject_temp_channel(channel)?;
     let to_api_error = |err| internal_error(READ_FAILED, &err);
     let (mut page, hidden_seq) =
-        tokio::try_join!(read_page(node, channel, after, limit), history_start::hidden_seq(node, uid, channel)).map_err(to_api_error)?;
+        tokio::try_join!(read_page(node, channel, after, limit), history_start::hidden_seq(node, uid, channel))
+            .map_err(to_api_error)?;
     hide_erased_history(&mut page, hidden_seq);
     if matches!(recipients(channel.kind, &channel.id), Recipients::Fixed(_)) {
         let may_write = authorize_write(node, uid, channel, person_allow_on).await.is_ok();
@@ -116,9 +136,16 @@ pub async fn read_page_for_user(
     Ok(page)
 }
 
-async fn scan_members(node: &dyn Node, channel: &ChannelKey, after: &str, limit: u32) -> Result<(Vec<String>, bool), NodeError> {
+async fn scan_members(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    after: &str,
+    limit: u32,
+) -> Result<(Vec<String>, bool), NodeError> {
     let embedded_uid = match recipients(channel.kind, &channel.id) {
-        Recipients::Fixed(uids) => return Ok((uids.into_iter().filter(|_| after.is_empty()).map(str::to_owned).collect(), false)),
+        Recipients::Fixed(uids) => {
+            return Ok((uids.into_iter().filter(|_| after.is_empty()).map(str::to_owned).collect(), false));
+        }
         Recipients::Members(embedded_uid) => embedded_uid,
     };
     let list = pb::ListKey { list: pb::List::Subscribers.into(), channel: Some(channel_ref(channel)) };
@@ -127,7 +154,8 @@ async fn scan_members(node: &dyn Node, channel: &ChannelKey, after: &str, limit:
     Ok((insert_embedded_uid(uids, embedded_uid.filter(|embedded_uid| *embedded_uid > after), reply.more), reply.more))
 }
 
-/// Inserts `embedded_uid`, the user in the channel's id, into a sorted page of members. Does nothing if this user belongs on a later page.
+/// Inserts `embedded_uid`, the user in the channel's id, into a sorted page of members. Does nothing if this user
+/// belongs on a later page.
 fn insert_embedded_uid(mut uids: Vec<String>, embedded_uid: Option<&str>, more: bool) -> Vec<String> {
     if let Some(embedded_uid) = embedded_uid
         && let Err(index) = uids.binary_search_by(|uid| uid.as_str().cmp(embedded_uid))
@@ -139,7 +167,11 @@ fn insert_embedded_uid(mut uids: Vec<String>, embedded_uid: Option<&str>, more: 
 }
 
 /// Returns the read positions of these users, in the same order, and the newest sequence of the channel.
-async fn read_positions(node: &dyn Node, channel: &ChannelKey, uids: Vec<String>) -> Result<(Vec<Reader>, u32), NodeError> {
+async fn read_positions(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    uids: Vec<String>,
+) -> Result<(Vec<Reader>, u32), NodeError> {
     let last_seq = pb::Query { of: Some(pb::query::Of::LastSeq(channel_ref(channel))) };
     let queries = [last_seq].into_iter().chain(uids.iter().map(|uid| conversation_query(uid, channel))).collect();
     let (online, responses) = join!(node.online_conns(uids.clone()), lookup_all(node, queries));
@@ -180,7 +212,10 @@ mod tests {
             insert_embedded_uid(uids.iter().map(|uid| (*uid).to_owned()).collect(), embedded_uid, more).join(" ")
         };
         assert_eq!(merged(&["a", "c"], Some("b"), true), "a b c");
-        assert_eq!((merged(&["a", "c"], Some("d"), true), merged(&["a", "c"], Some("d"), false)), ("a c".into(), "a c d".into()));
+        assert_eq!(
+            (merged(&["a", "c"], Some("d"), true), merged(&["a", "c"], Some("d"), false)),
+            ("a c".into(), "a c d".into())
+        );
         assert_eq!(
             (merged(&["a", "c"], Some("c"), false), merged(&[], Some("v"), false), merged(&["a"], None, false)),
             ("a c".into(), "v".into(), "a".into())

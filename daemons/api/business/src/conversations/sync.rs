@@ -8,9 +8,9 @@ use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
 
 use super::{
-    CHANNEL_EMPTY, ConversationEntry, ConversationPager, READ_FAILED, ReadPermits, ReadPosition, UID_EMPTY, changed_conversations,
-    check_uid, conversation_query, head_query, is_chat, limit_for_size, load_entries, lookup_all, read_recent, resolve_channel,
-    with_channel_key,
+    CHANNEL_EMPTY, ConversationEntry, ConversationPager, READ_FAILED, ReadPermits, ReadPosition, UID_EMPTY,
+    changed_conversations, check_uid, conversation_query, head_query, is_chat, limit_for_size, load_entries,
+    lookup_all, read_recent, resolve_channel, with_channel_key,
 };
 use crate::dto::{Conversation, ConversationSync, ConversationsOfChannels, RecentMessages, RecentOfChannels};
 use crate::error::{ApiError, internal_error};
@@ -46,7 +46,8 @@ fn page_range(count: usize, page: i64, size: i64) -> Range<usize> {
     start..start.saturating_add(size).min(count)
 }
 
-/// `POST /conversation/sync`: returns the conversations that have new messages. Only the `conversations_max` newest conversations are considered.
+/// `POST /conversation/sync`: returns the conversations that have new messages. Only the `conversations_max` newest
+/// conversations are considered.
 pub async fn sync(
     node: &dyn Node,
     permits: &ReadPermits,
@@ -56,8 +57,8 @@ pub async fn sync(
     sync_pages(node, permits, conversations_max, request, false).await
 }
 
-/// Like [`sync`], for requests of users. The filters for unread messages and channel types are applied before the list is divided into pages, because
-/// apps stop at the first empty page.
+/// Like [`sync`], for requests of users. The filters for unread messages and channel types are applied before the list
+/// is divided into pages, because apps stop at the first empty page.
 pub async fn sync_for_user(
     node: &dyn Node,
     permits: &ReadPermits,
@@ -86,11 +87,14 @@ async fn sync_pages(
         Selection::Unsorted(changed) => complete_and_sort(node, &request, changed, limit).await,
         Selection::Sorted(entries) => read_messages(node, &request, entries, limit).await,
     };
-    let conversations = found.and_then(|found| found.into_iter().map(|(entry, recent)| to_conversation(uid, entry, &recent)).collect());
+    let conversations =
+        found.and_then(|found| found.into_iter().map(|(entry, recent)| to_conversation(uid, entry, &recent)).collect());
     let mut conversations: Vec<_> = conversations.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     conversations.retain(|(_, conversation)| !conversation.recents.is_empty());
     if request.login_uid == request.uid {
-        conversations.iter_mut().for_each(|(_, conversation)| set_channel_id(&mut conversation.recents, &conversation.channel_id));
+        conversations
+            .iter_mut()
+            .for_each(|(_, conversation)| set_channel_id(&mut conversation.recents, &conversation.channel_id));
     }
     with_stream_state(node, conversations).await
 }
@@ -112,13 +116,16 @@ async fn complete_and_sort(
         }
     }
     found.extend(read_messages(node, request, incomplete, limit).await?);
-    let mut found: Vec<_> =
-        found.into_iter().map(|(entry, recent)| (ConversationEntry { head: recent.head.unwrap_or_default(), ..entry }, recent)).collect();
+    let mut found: Vec<_> = found
+        .into_iter()
+        .map(|(entry, recent)| (ConversationEntry { head: recent.head.unwrap_or_default(), ..entry }, recent))
+        .collect();
     found.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.time_ms()));
     if found.iter().map(|(_, recent)| recent.records.len()).sum::<usize>() < memory_budget::response_bytes_max() {
         return Ok(found);
     }
-    // The response reached its size limit. Read again in sorted order, so that the newest conversations get their messages first.
+    // The response reached its size limit. Read again in sorted order, so that the newest conversations get their
+    // messages first.
     read_messages(node, request, found.into_iter().map(|(entry, _)| entry).collect(), limit).await
 }
 
@@ -139,8 +146,13 @@ async fn read_messages(
         Some((filter.lower_bound(user_facing_id(uid, id, *kind), *kind, entry.row.read)?.max(entry.row.deleted), entry))
     };
     let entries: Vec<(u32, ConversationEntry)> = entries.into_iter().filter_map(bound).collect();
-    let recents =
-        read_recent(node, &entries, |(bound, entry)| messages_query(uid, &entry.channel, entry.position(), *bound), limit).await?;
+    let recents = read_recent(
+        node,
+        &entries,
+        |(bound, entry)| messages_query(uid, &entry.channel, entry.position(), *bound),
+        limit,
+    )
+    .await?;
     Ok(entries.into_iter().map(|(_, entry)| entry).zip(recents).collect())
 }
 
@@ -152,7 +164,8 @@ fn message_limit(count: i64) -> Option<u32> {
 
 /// Conversations for a response.
 enum Selection {
-    /// All conversations of the user, in any order, or only those with new messages. All fit in the response, so they need not be sorted first.
+    /// All conversations of the user, in any order, or only those with new messages. All fit in the response, so they
+    /// need not be sorted first.
     Unsorted(Vec<pb::News>),
     /// Selected conversations, in the order of the response.
     Sorted(Vec<ConversationEntry>),
@@ -171,8 +184,8 @@ fn changes_request(request: &ConversationSync, conversations_max: usize, limit: 
     }
 }
 
-/// Selects the conversations of a page. The first page fixes the order for the later pages. Later pages leave out conversations that were removed in
-/// the meantime.
+/// Selects the conversations of a page. The first page fixes the order for the later pages. Later pages leave out
+/// conversations that were removed in the meantime.
 async fn select_page(
     node: &dyn Node,
     permits: &ReadPermits,
@@ -182,14 +195,19 @@ async fn select_page(
 ) -> Result<Selection, NodeError> {
     let (uid, unread_only, excluded) = (request.uid.as_str(), wants_unread(request), &request.exclude_channel_types.0);
     // Devices of one user may read lists with different filters and page sizes at the same time.
-    let cache_key =
-        format!("{} {:?} {uid}", request.page_size, filter_first.then(|| (unread_only, excluded.iter().collect::<BTreeSet<_>>())));
+    let cache_key = format!(
+        "{} {:?} {uid}",
+        request.page_size,
+        filter_first.then(|| (unread_only, excluded.iter().collect::<BTreeSet<_>>()))
+    );
     // All conversations may fit on the first page.
-    let max_count = if request.page == 1 { page_range(conversations_max, 1, request.page_size).end } else { conversations_max };
+    let max_count =
+        if request.page == 1 { page_range(conversations_max, 1, request.page_size).end } else { conversations_max };
     if request.page <= 1
         && let Some(changed) = changed_conversations(node, changes_request(request, max_count, limit)).await?
     {
-        // Later pages are empty. If none has changed, the user may have more conversations than this, and another device may be reading their pages.
+        // Later pages are empty. If none has changed, the user may have more conversations than this, and another
+        // device may be reading their pages.
         if request.page == 1 && (!changed.is_empty() || permits.cached_order(&cache_key).is_none()) {
             permits.cache_order(&cache_key, Vec::new());
         }
@@ -200,7 +218,8 @@ async fn select_page(
     {
         let channels = order.get(page_range(order.len(), request.page, request.page_size)).unwrap_or_default();
         let found = read_rows(node, uid, channels).await?;
-        let mut found: Vec<_> = found.into_iter().filter_map(|(channel, row)| Some((channel, row.filter(is_chat)?))).collect();
+        let mut found: Vec<_> =
+            found.into_iter().filter_map(|(channel, row)| Some((channel, row.filter(is_chat)?))).collect();
         history_start::apply(node, uid, &mut found).await?;
         return load_entries(node, uid, found).await.map(Selection::Sorted);
     }
@@ -213,7 +232,9 @@ async fn select_page(
         return Ok(Selection::Unsorted(rows.into_iter().map(changed).collect()));
     }
     // Conversations without visible messages do not count towards the size of a page.
-    let is_visible = |entry: &ConversationEntry| is_listed(&entry.channel) && entry.head.last > entry.position().hidden_seq(&entry.head);
+    let is_visible = |entry: &ConversationEntry| {
+        is_listed(&entry.channel) && entry.head.last > entry.position().hidden_seq(&entry.head)
+    };
     let mut entries = pages.collect_newest(rows, conversations_max, is_visible).await?;
     if filter_first {
         let filter = SyncFilter::new(&request.last_msg_seqs, unread_only, excluded);
@@ -232,7 +253,11 @@ async fn select_page(
 }
 
 /// Reads the user's conversations in these channels.
-async fn read_rows(node: &dyn Node, uid: &str, channels: &[ChannelKey]) -> Result<Vec<(ChannelKey, Option<pb::Conversation>)>, NodeError> {
+async fn read_rows(
+    node: &dyn Node,
+    uid: &str,
+    channels: &[ChannelKey],
+) -> Result<Vec<(ChannelKey, Option<pb::Conversation>)>, NodeError> {
     let mut rows = Vec::with_capacity(channels.len());
     for chunk in channels.chunks(QUERIES_PER_LOOKUP) {
         let found = lookup_all(node, chunk.iter().map(|channel| conversation_query(uid, channel)).collect()).await?;
@@ -242,15 +267,25 @@ async fn read_rows(node: &dyn Node, uid: &str, channels: &[ChannelKey]) -> Resul
 }
 
 /// Adds the current state of stream messages to these conversations.
-async fn with_stream_state(node: &dyn Node, mut conversations: Vec<(ChannelKey, Conversation)>) -> Result<Vec<Conversation>, ApiError> {
-    let messages =
-        conversations.iter_mut().flat_map(|(channel, conversation)| stream_messages(channel, &mut conversation.recents)).collect();
+async fn with_stream_state(
+    node: &dyn Node,
+    mut conversations: Vec<(ChannelKey, Conversation)>,
+) -> Result<Vec<Conversation>, ApiError> {
+    let messages = conversations
+        .iter_mut()
+        .flat_map(|(channel, conversation)| stream_messages(channel, &mut conversation.recents))
+        .collect();
     fill_stream_state(node, messages, "").await.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     Ok(conversations.into_iter().map(|(_, conversation)| conversation).collect())
 }
 
-/// Builds the response for one conversation. The head in `recent` is newer than the head in `entry`, so it is preferred.
-fn to_conversation(uid: &str, entry: ConversationEntry, recent: &pb::Recent) -> Result<(ChannelKey, Conversation), NodeError> {
+/// Builds the response for one conversation. The head in `recent` is newer than the head in `entry`, so it is
+/// preferred.
+fn to_conversation(
+    uid: &str,
+    entry: ConversationEntry,
+    recent: &pb::Recent,
+) -> Result<(ChannelKey, Conversation), NodeError> {
     let mut recents = decode_page(&entry.channel, &recent.records)?;
     recents.reverse();
     let (position, head) = (entry.position(), recent.head.unwrap_or(entry.head));
@@ -265,7 +300,11 @@ fn to_conversation(uid: &str, entry: ConversationEntry, recent: &pb::Recent) -> 
         last_client_msg_no: newest.map_or_else(String::new, |message| message.client_msg_no.clone()),
         offset_msg_seq: 0,
         readed_to_msg_seq: position.reported_read_seq(&head),
-        version: if newest.is_some() { timestamp.saturating_mul(1_000_000_000) } else { entry.row.updated_at_ms.saturating_mul(1_000_000) },
+        version: if newest.is_some() {
+            timestamp.saturating_mul(1_000_000_000)
+        } else {
+            entry.row.updated_at_ms.saturating_mul(1_000_000)
+        },
         recents,
     };
     Ok((entry.channel, conversation))
@@ -291,30 +330,51 @@ pub async fn sync_channels(
         return Err(ApiError::bad_request("channels cannot be empty"));
     }
     check_channel_count(request.channels.len())?;
-    let channels = request.channels.iter().map(|channel| resolve_channel(uid, &channel.channel_id, channel.channel_type));
+    let channels =
+        request.channels.iter().map(|channel| resolve_channel(uid, &channel.channel_id, channel.channel_type));
     let channels = channels.collect::<Result<Vec<_>, _>>()?;
     let _permit = permits.acquire(uid).await;
     let to_api_error = |err: NodeError| internal_error(ROWS_READ_FAILED, &err);
     let rows = read_rows(node, uid, &channels).await.map_err(to_api_error)?;
-    let hidden_seqs = history_start::hidden_seqs(node, uid, &channels.iter().collect::<Vec<_>>()).await.map_err(to_api_error)?;
+    let hidden_seqs =
+        history_start::hidden_seqs(node, uid, &channels.iter().collect::<Vec<_>>()).await.map_err(to_api_error)?;
     let entry = |((channel, row), hidden_seq): ((_, Option<pb::Conversation>), u32)| {
         let row = row.unwrap_or_default();
         (
             hidden_seq,
-            ConversationEntry { channel, row: pb::Conversation { deleted: row.deleted.max(hidden_seq), ..row }, head: pb::Head::default() },
+            ConversationEntry {
+                channel,
+                row: pb::Conversation { deleted: row.deleted.max(hidden_seq), ..row },
+                head: pb::Head::default(),
+            },
         )
     };
     let entries: Vec<(u32, ConversationEntry)> = rows.into_iter().zip(hidden_seqs).map(entry).collect();
     let limit = message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
-    let recents =
-        read_recent(node, &entries, |(hidden_seq, entry)| messages_query(uid, &entry.channel, entry.position(), *hidden_seq), limit).await;
+    let recents = read_recent(
+        node,
+        &entries,
+        |(hidden_seq, entry)| messages_query(uid, &entry.channel, entry.position(), *hidden_seq),
+        limit,
+    )
+    .await;
     let recents = recents.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
-    let conversations = entries.into_iter().zip(&recents).map(|((_, entry), recent)| to_conversation(uid, entry, recent));
-    with_stream_state(node, conversations.collect::<Result<_, _>>().map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?).await
+    let conversations =
+        entries.into_iter().zip(&recents).map(|((_, entry), recent)| to_conversation(uid, entry, recent));
+    with_stream_state(
+        node,
+        conversations.collect::<Result<_, _>>().map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?,
+    )
+    .await
 }
 
-/// `POST /conversation/syncMessages`: returns messages of channels, from a given sequence on. Channels are named by internal ids.
-pub async fn sync_messages(node: &dyn Node, permits: &ReadPermits, request: RecentOfChannels) -> Result<Vec<RecentMessages>, ApiError> {
+/// `POST /conversation/syncMessages`: returns messages of channels, from a given sequence on. Channels are named by
+/// internal ids.
+pub async fn sync_messages(
+    node: &dyn Node,
+    permits: &ReadPermits,
+    request: RecentOfChannels,
+) -> Result<Vec<RecentMessages>, ApiError> {
     check_channel_count(request.channels.len())?;
     let limit = message_limit(request.msg_count).unwrap_or(MESSAGE_COUNT_DEFAULT);
     let to_floor = |seq: u64| u32::try_from(seq.saturating_sub(1)).unwrap_or(u32::MAX);
@@ -324,16 +384,29 @@ pub async fn sync_messages(node: &dyn Node, permits: &ReadPermits, request: Rece
     let mut channels: Vec<(ChannelKey, u32)> = request
         .channels
         .into_iter()
-        .map(|channel| (ChannelKey::new(channel.channel_id, ChannelType(channel.channel_type)), to_floor(channel.last_msg_seq)))
+        .map(|channel| {
+            (ChannelKey::new(channel.channel_id, ChannelType(channel.channel_type)), to_floor(channel.last_msg_seq))
+        })
         .collect();
     let _permit = permits.acquire(&request.uid).await;
     let to_api_error = |err: NodeError| internal_error(MESSAGES_READ_FAILED, &err);
-    let hidden_seqs =
-        history_start::hidden_seqs(node, &request.uid, &channels.iter().map(|(channel, _)| channel).collect::<Vec<_>>()).await;
-    channels.iter_mut().zip(hidden_seqs.map_err(to_api_error)?).for_each(|((_, floor), hidden_seq)| *floor = hidden_seq.max(*floor));
+    let hidden_seqs = history_start::hidden_seqs(
+        node,
+        &request.uid,
+        &channels.iter().map(|(channel, _)| channel).collect::<Vec<_>>(),
+    )
+    .await;
+    channels
+        .iter_mut()
+        .zip(hidden_seqs.map_err(to_api_error)?)
+        .for_each(|((_, floor), hidden_seq)| *floor = hidden_seq.max(*floor));
     let newest_first = request.order_by_last == 1;
-    let recents =
-        read_recent(node, &channels, |(channel, floor)| head_query(&request.uid, channel, *floor), if newest_first { limit } else { 0 });
+    let recents = read_recent(
+        node,
+        &channels,
+        |(channel, floor)| head_query(&request.uid, channel, *floor),
+        if newest_first { limit } else { 0 },
+    );
     let (mut response, mut bytes) = (Vec::with_capacity(channels.len()), 0);
     for ((channel, floor), recent) in channels.iter().zip(recents.await.map_err(to_api_error)?) {
         let mut messages = if newest_first {
@@ -363,7 +436,10 @@ mod tests {
     #[test]
     fn page_range_is_clamped_to_the_list() {
         assert_eq!((page_range(250, 0, 10), page_range(250, -1, 10)), (0..250, 0..250));
-        assert_eq!((page_range(250, 1, 0), page_range(250, 3, -5), page_range(250, 4, 0)), (0..100, 200..250, 250..250));
+        assert_eq!(
+            (page_range(250, 1, 0), page_range(250, 3, -5), page_range(250, 4, 0)),
+            (0..100, 200..250, 250..250)
+        );
         assert_eq!((page_range(2000, 2, 9999), page_range(3, i64::MAX, i64::MAX)), (500..1000, 3..3));
     }
 }

@@ -16,7 +16,14 @@ const USERS: [&str; 4] = ["u1", "u2", "u3", "u4"];
 /// Three groups and three personal chats.
 fn channels() -> Vec<ChannelKey> {
     let person_channel = |a: &str, b: &str| ChannelKey::new(person_channel_id(a, b), ChannelType::PERSON);
-    vec![group("a"), group("b"), group("c"), person_channel("u1", "u2"), person_channel("u1", "u3"), person_channel("u2", "u3")]
+    vec![
+        group("a"),
+        group("b"),
+        group("c"),
+        person_channel("u1", "u2"),
+        person_channel("u1", "u3"),
+        person_channel("u2", "u3"),
+    ]
 }
 
 #[derive(Debug, Clone)]
@@ -58,18 +65,27 @@ impl Harness {
         Self { cluster: FakeCluster::new(page_size), permits, model: Model::default() }
     }
 
-    /// Stores a message. For the first message of a personal chat, also creates the conversations, as the channel worker does.
+    /// Stores a message. For the first message of a personal chat, also creates the conversations, as the channel
+    /// worker does.
     fn send(&mut self, from: &str, log: &ChannelKey) {
         let last_seq = self.cluster.last_seq(log);
         let base = ChannelKey::new(log.routing_id(), log.kind);
         if let Some((a, b)) = wk_types::channel::person_parts(&base.id).filter(|_| log.kind == ChannelType::PERSON) {
             let change = if log.is_cmd() {
-                pb::ConversationChange { kinds: pb::Kinds::Commands.into(), commands: Some(last_seq), ..Default::default() }
+                pb::ConversationChange {
+                    kinds: pb::Kinds::Commands.into(),
+                    commands: Some(last_seq),
+                    ..Default::default()
+                }
             } else {
                 pb::ConversationChange { kinds: pb::Kinds::Chat.into(), read: Some(last_seq), ..Default::default() }
             };
             for uid in [a, b] {
-                self.cluster.change_conversation(uid, &base, pb::ConversationChange { how: pb::How::IfMissing.into(), ..change.clone() });
+                self.cluster.change_conversation(
+                    uid,
+                    &base,
+                    pb::ConversationChange { how: pb::How::IfMissing.into(), ..change.clone() },
+                );
             }
         }
         self.cluster.store_message(log, from);
@@ -86,7 +102,8 @@ impl Harness {
                 let commands = Some(self.cluster.last_seq(&Model::command_log(channel)));
                 let how = if self.model.join(uid, channel) { pb::How::Enter } else { pb::How::Stay };
                 let (read, how) = (Some(self.cluster.last_seq(channel)), how.into());
-                let change = pb::ConversationChange { kinds: pb::Kinds::Both.into(), read, commands, how, ..Default::default() };
+                let change =
+                    pb::ConversationChange { kinds: pb::Kinds::Both.into(), read, commands, how, ..Default::default() };
                 self.cluster.change_conversation(uid, channel, change);
             }
             Step::Leave(user, channel) => {
@@ -101,9 +118,18 @@ impl Harness {
                 let Some((id, channel_type)) = external_id(USERS[user], &channels[channel]) else { return };
                 let uid = USERS[user].to_owned();
                 let result = match unread {
-                    0 => clear_unread(&self.cluster, ClearUnread { uid, channel_id: id, channel_type, message_seq: 0 }).await,
+                    0 => {
+                        clear_unread(&self.cluster, ClearUnread { uid, channel_id: id, channel_type, message_seq: 0 })
+                            .await
+                    }
                     _ => {
-                        let request = SetUnread { uid, channel_id: id, channel_type, unread: unread.into(), read_to_msg_seq: None };
+                        let request = SetUnread {
+                            uid,
+                            channel_id: id,
+                            channel_type,
+                            unread: unread.into(),
+                            read_to_msg_seq: None,
+                        };
                         set_unread(&self.cluster, request).await
                     }
                 };
@@ -129,7 +155,10 @@ impl Harness {
         self.cluster.is_old_release.store(limit.is_multiple_of(2), Ordering::Relaxed);
         let commands = offline_commands::sync(&self.cluster, &self.permits, request).await.unwrap();
         let expected: Vec<u32> = self.model.sync_commands(uid, limit).into_iter().map(|(_, seq)| seq).collect();
-        assert_eq!(commands.iter().map(|message| u32::try_from(message.message_seq).unwrap()).collect::<Vec<_>>(), expected);
+        assert_eq!(
+            commands.iter().map(|message| u32::try_from(message.message_seq).unwrap()).collect::<Vec<_>>(),
+            expected
+        );
         if let Some(last) = commands.last() {
             let ack = CommandSyncAck { uid: uid.to_owned(), last_message_seq: last.message_seq };
             assert_eq!(offline_commands::acknowledge(&self.cluster, ack).await, Ok(Status::OK));
@@ -137,7 +166,8 @@ impl Harness {
         }
     }
 
-    /// Checks a user's conversations, read in four ways: all at once, page by page, only unread messages, and only messages that the client lacks.
+    /// Checks a user's conversations, read in four ways: all at once, page by page, only unread messages, and only
+    /// messages that the client lacks.
     async fn check(&self, uid: &str) {
         let expected = self.model.conversations(uid);
         let all = ConversationSync { uid: uid.to_owned(), msg_count: 3, ..ConversationSync::default() };
@@ -167,7 +197,9 @@ impl Harness {
             Some((id, _)) if id == "u2" => 3,
             _ => 0,
         };
-        assert_matches_model(uid, &request_sync(last_msg_seqs).await.unwrap(), &expected, |visible, seq| seq > bound(&visible.channel));
+        assert_matches_model(uid, &request_sync(last_msg_seqs).await.unwrap(), &expected, |visible, seq| {
+            seq > bound(&visible.channel)
+        });
         for last_msg_seqs in ["", "a:2:2|b:2:0|u2:1:1"] {
             let unread = ConversationSync { only_unread: 1, last_msg_seqs: last_msg_seqs.into(), ..all.clone() };
             request_sync(unread.clone()).await.unwrap();
@@ -214,7 +246,8 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn responses_match_the_reference_model(steps in prop::collection::vec(step_strategy(), 1..40), page_size in 0..4_usize) {
+    fn responses_match_the_reference_model(steps in prop::collection::vec(step_strategy(), 1..40),
+        page_size in 0..4_usize) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async {
             let mut harness = Harness::new(page_size);
@@ -237,12 +270,19 @@ async fn sync_channels_returns_every_requested_channel() {
     harness.cluster.change_conversation(
         "u1",
         &group("a"),
-        pb::ConversationChange { kinds: 1, read: Some(1), deleted: Some(2), how: pb::How::Change.into(), ..Default::default() },
+        pb::ConversationChange {
+            kinds: 1,
+            read: Some(1),
+            deleted: Some(2),
+            how: pb::How::Change.into(),
+            ..Default::default()
+        },
     );
     let body = br#"{"uid":"u1","channels":[{"channel_id":"x","channel_type":2},{"channel_id":"a","channel_type":2}],"msg_count":2}"#;
     let request: ConversationsOfChannels = decode(body).unwrap();
     let response = sync_channels(&harness.cluster, &harness.permits, request).await.unwrap();
-    let summary: Vec<_> = response.iter().map(|c| (c.channel_id.as_str(), c.unread, c.last_msg_seq, c.recents.len())).collect();
+    let summary: Vec<_> =
+        response.iter().map(|c| (c.channel_id.as_str(), c.unread, c.last_msg_seq, c.recents.len())).collect();
     assert_eq!(summary, [("x", 0, 0, 0), ("a", 1, 3, 2)]);
 }
 
@@ -250,13 +290,17 @@ async fn sync_channels_returns_every_requested_channel() {
 async fn sync_channels_limits_the_channel_count() {
     let harness = Harness::new(0);
     let request_sync = |count: usize| {
-        let channels: Vec<_> = (0..count).map(|n| serde_json::json!({"channel_id": n.to_string(), "channel_type": 2})).collect();
+        let channels: Vec<_> =
+            (0..count).map(|n| serde_json::json!({"channel_id": n.to_string(), "channel_type": 2})).collect();
         let body = serde_json::json!({"uid": "u1", "channels": channels}).to_string();
         sync_channels(&harness.cluster, &harness.permits, decode(body.as_bytes()).unwrap())
     };
     let response = request_sync(SYNC_CHANNELS_MAX).await.unwrap();
     assert_eq!((response.len(), response.last().map(|last| last.channel_id.as_str())), (10_000, Some("9999")));
-    assert_eq!(request_sync(SYNC_CHANNELS_MAX + 1).await, Err(ApiError::Refused("at most 10000 channels at a time".into())));
+    assert_eq!(
+        request_sync(SYNC_CHANNELS_MAX + 1).await,
+        Err(ApiError::Refused("at most 10000 channels at a time".into()))
+    );
     // Once the response is full, each further channel has one message, if any are wanted.
     assert_eq!((limit_for_size(9, 0), limit_for_size(9, SYNC_BYTES_MAX), limit_for_size(0, SYNC_BYTES_MAX)), (9, 1, 0));
 }
@@ -281,8 +325,16 @@ async fn listed_channels(harness: &Harness, uid: &str) -> Vec<InternalChannel> {
 async fn set_unread_by_seq_leaves_newer_messages_unread() {
     let (cluster, log) = (FakeCluster::new(0), group("a"));
     (0..3).for_each(|_| cluster.store_message(&log, "u1"));
-    for (seen_seq, read) in [(Some(0), None), (Some(2), Some(2)), (Some(1), Some(2)), (Some(99), Some(3)), (None, Some(3))] {
-        let request = SetUnread { uid: "u2".into(), channel_id: "a".into(), channel_type: 2, unread: 0, read_to_msg_seq: seen_seq };
+    for (seen_seq, read) in
+        [(Some(0), None), (Some(2), Some(2)), (Some(1), Some(2)), (Some(99), Some(3)), (None, Some(3))]
+    {
+        let request = SetUnread {
+            uid: "u2".into(),
+            channel_id: "a".into(),
+            channel_type: 2,
+            unread: 0,
+            read_to_msg_seq: seen_seq,
+        };
         assert_eq!(set_unread(&cluster, request).await, Ok(Status::OK));
         let row = lookup_all(&cluster, vec![conversation_query("u2", &log)]).await.unwrap().remove(0).conversation;
         assert_eq!(row.map(|row| row.read), read, "{seen_seq:?}");
@@ -291,7 +343,8 @@ async fn set_unread_by_seq_leaves_newer_messages_unread() {
 
 #[tokio::test]
 async fn mark_read_returns_unread_count_only_if_position_moved() {
-    let (cluster, person_channel) = (FakeCluster::default(), ChannelKey::new(person_channel_id("ann", "ben"), ChannelType::PERSON));
+    let (cluster, person_channel) =
+        (FakeCluster::default(), ChannelKey::new(person_channel_id("ann", "ben"), ChannelType::PERSON));
     (0..5).for_each(|_| cluster.store_message(&person_channel, "ben"));
     let view = ChannelView { channel: person_channel, deleted_seq: 2 };
     let read = async |unread, seen_seq| mark_read_for_user(&cluster, "ann", &view, unread, seen_seq).await.unwrap();
@@ -299,8 +352,8 @@ async fn mark_read_returns_unread_count_only_if_position_moved() {
     assert_eq!([read(1, None).await, read(4, None).await, read(0, None).await], [Some(1), None, Some(0)]);
 }
 
-/// The order of the first page is kept for a while. If the user is put on the deny list during this time, the conversation is only for commands, and
-/// must not be listed.
+/// The order of the first page is kept for a while. If the user is put on the deny list during this time, the
+/// conversation is only for commands, and must not be listed.
 #[tokio::test]
 async fn later_page_omits_command_only_conversations() {
     let harness = Harness::new(0);
@@ -313,7 +366,8 @@ async fn later_page_omits_command_only_conversations() {
         harness.cluster.store_message(&group(channel), "u2");
     }
     let page = async |page: i64| {
-        let request = ConversationSync { uid: "u1".into(), msg_count: 1, page, page_size: 1, ..ConversationSync::default() };
+        let request =
+            ConversationSync { uid: "u1".into(), msg_count: 1, page, page_size: 1, ..ConversationSync::default() };
         let found = sync(&harness.cluster, &harness.permits, 1000, request).await.unwrap();
         found.into_iter().map(|conversation| conversation.channel_id).collect::<Vec<_>>()
     };
@@ -325,8 +379,12 @@ async fn later_page_omits_command_only_conversations() {
 
 /// Lets u1 join a group, which then gets a message.
 fn join_with_message(harness: &Harness, channel: &str, read: u32) {
-    let change =
-        pb::ConversationChange { how: pb::How::Join.into(), kinds: pb::Kinds::Both.into(), read: Some(read), ..Default::default() };
+    let change = pb::ConversationChange {
+        how: pb::How::Join.into(),
+        kinds: pb::Kinds::Both.into(),
+        read: Some(read),
+        ..Default::default()
+    };
     harness.cluster.change_conversation("u1", &group(channel), change);
     harness.cluster.store_message(&group(channel), "u2");
 }
@@ -340,7 +398,8 @@ async fn newest_conversations_are_listed_beyond_the_limit() {
     let harness = Harness::new(100_000);
     join_with_message(&harness, "a", 0);
     for index in 0..CONVERSATIONS_MAX {
-        let change = pb::ConversationChange { how: pb::How::Join.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
+        let change =
+            pb::ConversationChange { how: pb::How::Join.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
         harness.cluster.change_conversation("u1", &group(&format!("m{index}")), change);
     }
     join_with_message(&harness, "z", 0);
@@ -355,11 +414,21 @@ async fn unread_filter_applies_before_paging() {
         join_with_message(&harness, channel, read);
     }
     let page = async |page, only_unread| {
-        let request = ConversationSync { uid: "u1".into(), msg_count: 1, page, page_size: 1, only_unread, ..ConversationSync::default() };
+        let request = ConversationSync {
+            uid: "u1".into(),
+            msg_count: 1,
+            page,
+            page_size: 1,
+            only_unread,
+            ..ConversationSync::default()
+        };
         channel_ids(sync_for_user(&harness.cluster, &harness.permits, 1000, request).await.unwrap()).concat()
     };
     // Two devices read their lists at the same time.
-    assert_eq!([page(1, 1).await, page(1, 0).await, page(2, 1).await, page(2, 0).await, page(3, 1).await], ["c", "e", "a", "d", ""]);
+    assert_eq!(
+        [page(1, 1).await, page(1, 0).await, page(2, 1).await, page(2, 0).await, page(3, 1).await],
+        ["c", "e", "a", "d", ""]
+    );
 }
 
 #[tokio::test]
@@ -369,10 +438,15 @@ async fn second_page_is_empty_after_list_shrinks() {
         join_with_message(&harness, channel, 0);
     }
     let page = async |page| {
-        let request = ConversationSync { uid: "u1".into(), msg_count: 1, page, page_size: 1, ..ConversationSync::default() };
+        let request =
+            ConversationSync { uid: "u1".into(), msg_count: 1, page, page_size: 1, ..ConversationSync::default() };
         channel_ids(sync(&harness.cluster, &harness.permits, 1000, request).await.unwrap()).concat()
     };
     assert_eq!([page(1).await, page(2).await], ["b", "a"]);
-    harness.cluster.change_conversation("u1", &group("b"), pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() });
+    harness.cluster.change_conversation(
+        "u1",
+        &group("b"),
+        pb::ConversationChange { how: pb::How::Leave.into(), ..Default::default() },
+    );
     assert_eq!([page(1).await, page(2).await], ["a", ""]);
 }

@@ -1,5 +1,6 @@
-//! Responses about the cluster, for managers and tools (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. A field `x_format` is the
-//! field `x` as readable text, with times in UTC. Values that this server does not count are 0.
+//! Responses about the cluster, for managers and tools (`docs/protocol/http.md` §11). Times without a unit are ns
+//! since 1970. A field `x_format` is the field `x` as readable text, with times in UTC. Values that this server does
+//! not count are 0.
 
 use serde::Serialize;
 

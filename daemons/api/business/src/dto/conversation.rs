@@ -12,7 +12,8 @@ request! {
         /// User.
         #[schema(min_length = 1)]
         uid: String,
-        /// If this equals `uid`, all messages have the `channel_id` of their conversation, including those that the user has received.
+        /// If this equals `uid`, all messages have the `channel_id` of their conversation, including those that the
+        /// user has received.
         login_uid: String,
         /// Above 0: only conversations with messages that were not read.
         version: i64 as "int64",

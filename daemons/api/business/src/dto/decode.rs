@@ -1,5 +1,6 @@
-//! Converts JSON values to request structs, by the rules of the original server (`docs/protocol/http.md` §2.2): field names are case-insensitive,
-//! `null` leaves a value unchanged, the last duplicate wins, and a value of the wrong type gives an error with the original's text.
+//! Converts JSON values to request structs, by the rules of the original server (`docs/protocol/http.md` §2.2): field
+//! names are case-insensitive, `null` leaves a value unchanged, the last duplicate wins, and a value of the wrong type
+//! gives an error with the original's text.
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -163,7 +164,9 @@ impl<T: Decode> Decode for Vec<T> {
         *self = match node {
             Node::Null => Self::new(),
             Node::List(nodes) => nodes.into_iter().map(item).collect::<Result<_, _>>()?,
-            Node::Bytes(bytes) => bytes.iter().map(|byte| item(Node::Number(byte.to_string().into()))).collect::<Result<_, _>>()?,
+            Node::Bytes(bytes) => {
+                bytes.iter().map(|byte| item(Node::Number(byte.to_string().into()))).collect::<Result<_, _>>()?
+            }
             other => return Err(field_path.mismatch(&other, T::LIST)),
         };
         Ok(())
@@ -195,14 +198,16 @@ impl Decode for Blob {
 }
 
 /// COMPAT: standard base64 with padding. Line ends are skipped, and unused bits at the end may be set.
-const BASE64: GeneralPurpose = GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 
 /// Decodes a base64 text.
 ///
 /// # Errors
 /// [`DecodeError`].
 pub fn base64(text: &str) -> Result<Vec<u8>, DecodeError> {
-    let decoded = if text.contains(is_newline) { BASE64.decode(text.replace(is_newline, "")) } else { BASE64.decode(text) };
+    let decoded =
+        if text.contains(is_newline) { BASE64.decode(text.replace(is_newline, "")) } else { BASE64.decode(text) };
     decoded.map_err(|_| DecodeError::Base64(base64_error_offset(text.as_bytes())))
 }
 
@@ -210,7 +215,8 @@ fn is_newline(c: char) -> bool {
     matches!(c, '\r' | '\n')
 }
 
-/// Position at which the original reports a base64 error: the first invalid byte, or the start of an incomplete last group of four.
+/// Position at which the original reports a base64 error: the first invalid byte, or the start of an incomplete last
+/// group of four.
 fn base64_error_offset(text: &[u8]) -> usize {
     let mut rest = text.iter().enumerate().filter(|(_, byte)| !is_newline(char::from(**byte)));
     let mut digits = 0;
@@ -231,10 +237,10 @@ fn base64_error_offset(text: &[u8]) -> usize {
     text.len() - digits
 }
 
-/// Declares a request with documented fields. Names of fields are the JSON names. The string literals are the Go names that appear in the original's
-/// error texts. `as "name"` names the request. Three more are optional: the request's package (`in "types"`), a field's path (`= "embedded.field"`)
-/// and a field's type (`as "pkg.Type"`). For an anonymous Go struct (`as ""`), `of (r#"struct {"#, ...)` gives its definition, in one or more
-/// literals.
+/// Declares a request with documented fields. Names of fields are the JSON names. The string literals are the Go names
+/// that appear in the original's error texts. `as "name"` names the request. Three more are optional: the request's
+/// package (`in "types"`), a field's path (`= "embedded.field"`) and a field's type (`as "pkg.Type"`). For an anonymous
+/// Go struct (`as ""`), `of (r#"struct {"#, ...)` gives its definition, in one or more literals.
 macro_rules! request {
     ($(#[$meta:meta])* $name:ident as $go:literal $(in $package:literal)? $(of ($($fields:literal),+))? {
         $( $(#[$fmeta:meta])* $field:ident : $ty:ty $(= $path:literal)? $(as $kind:literal)? ),* $(,)?
@@ -264,7 +270,8 @@ macro_rules! request {
                             $(
                                 if key.eq_ignore_ascii_case(stringify!($field)) {
                                     field_path.enter($go, $crate::dto::decode::last!(stringify!($field) $(, $path)?));
-                                    let merged = $crate::dto::decode::Decode::merge(&mut self.$field, value, field_path);
+                                    let merged =
+                                        $crate::dto::decode::Decode::merge(&mut self.$field, value, field_path);
                                     $( let merged = merged.map_err(|err| err.with_type_name($kind)); )?
                                     merged?;
                                     field_path.leave();
@@ -276,7 +283,8 @@ macro_rules! request {
                     }
                     other => {
                         use $crate::dto::decode::last;
-                        Err(field_path.mismatch(&other, last!(concat!(last!("api" $(, $package)?), ".", $go) $(, concat!($($fields),+))?)))
+                        Err(field_path.mismatch(&other,
+                            last!(concat!(last!("api" $(, $package)?), ".", $go) $(, concat!($($fields),+))?)))
                     }
                 }
             }
@@ -328,23 +336,28 @@ mod tests {
             (r#"{"uid":1}"#, "json: cannot unmarshal number into Go struct field UpdateTokenReq.uid of type string"),
             (
                 r#"{"device_flag":"1"}"#,
-                "json: cannot unmarshal string into Go struct field UpdateTokenReq.device_flag of type wkproto.DeviceFlag",
+                "json: cannot unmarshal string into Go struct field UpdateTokenReq.device_flag of type \
+                 wkproto.DeviceFlag",
             ),
             (
                 r#"{"device_flag":256}"#,
-                "json: cannot unmarshal number 256 into Go struct field UpdateTokenReq.device_flag of type wkproto.DeviceFlag",
+                "json: cannot unmarshal number 256 into Go struct field UpdateTokenReq.device_flag of type \
+                 wkproto.DeviceFlag",
             ),
             (
                 r#"{"device_flag":-1}"#,
-                "json: cannot unmarshal number -1 into Go struct field UpdateTokenReq.device_flag of type wkproto.DeviceFlag",
+                "json: cannot unmarshal number -1 into Go struct field UpdateTokenReq.device_flag of type \
+                 wkproto.DeviceFlag",
             ),
             (
                 r#"{"device_flag":1.0}"#,
-                "json: cannot unmarshal number 1.0 into Go struct field UpdateTokenReq.device_flag of type wkproto.DeviceFlag",
+                "json: cannot unmarshal number 1.0 into Go struct field UpdateTokenReq.device_flag of type \
+                 wkproto.DeviceFlag",
             ),
             (
                 r#"{"device_flag":true}"#,
-                "json: cannot unmarshal bool into Go struct field UpdateTokenReq.device_flag of type wkproto.DeviceFlag",
+                "json: cannot unmarshal bool into Go struct field UpdateTokenReq.device_flag of type \
+                 wkproto.DeviceFlag",
             ),
             (r#"[]"#, "json: cannot unmarshal array into Go value of type api.UpdateTokenReq"),
             (r#""#, "EOF"),
@@ -352,7 +365,8 @@ mod tests {
             assert_eq!(decode_error::<UpdateToken>(body), text, "{body}");
         }
         assert_eq!(decode_error::<Vec<String>>("{}"), "json: cannot unmarshal object into Go value of type []string");
-        let anonymous_error = r#"json: cannot unmarshal array into Go value of type struct { UIDs []string "json:\"uids\"" }"#;
+        let anonymous_error =
+            r#"json: cannot unmarshal array into Go value of type struct { UIDs []string "json:\"uids\"" }"#;
         assert_eq!(decode_error::<SystemUids>("[]"), anonymous_error);
         assert_eq!(
             decode_error::<MessageSend>(r#"{"header":{"no_persist":true}}"#),
@@ -375,7 +389,11 @@ mod tests {
             ("-_-_", 0),
         ] {
             let body = format!("{{\"payload\":\"{text}\"}}");
-            assert_eq!(decode_error::<MessageSend>(&body), format!("illegal base64 data at input byte {offset}"), "{text}");
+            assert_eq!(
+                decode_error::<MessageSend>(&body),
+                format!("illegal base64 data at input byte {offset}"),
+                "{text}"
+            );
         }
         for text in ["eB==", "e\\r\\nQ=\\n=\\n"] {
             let request: MessageSend = decode(format!("{{\"payload\":\"{text}\"}}").as_bytes()).unwrap();
@@ -385,7 +403,8 @@ mod tests {
 
     #[test]
     fn payloads_are_base64_and_nested_objects_merge() {
-        let request: MessageSend = decode(br#"{"payload":"aGk=","header":{"red_dot":1},"header":{"sync_once":1}}"#).unwrap();
+        let request: MessageSend =
+            decode(br#"{"payload":"aGk=","header":{"red_dot":1},"header":{"sync_once":1}}"#).unwrap();
         assert_eq!(request.payload, Blob(b"hi".to_vec()));
         assert_eq!((request.header.red_dot, request.header.sync_once, request.header.no_persist), (1, 1, 0));
     }

@@ -6,7 +6,8 @@ use super::decode::{Decode, DecodeError, FieldPath, request};
 use super::scan::Node;
 use super::{Blob, MessageResp, RequestedId};
 
-/// Number that is a string in responses. In requests it may be a string or a number. `None`: it is missing, or an empty text.
+/// Number that is a string in responses. In requests it may be a string or a number. `None`: it is missing, or an empty
+/// text.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct NumericString(pub Option<u64>);
 
@@ -29,7 +30,8 @@ impl Decode for NumericString {
 pub struct EditCursor {
     /// Time of the last edit that the client knows; `None`: the client wants only a cursor. Unit: ms since 1970.
     pub after_ms: Option<u64>,
-    /// Content epoch when the cursor was created. It changes when a backup is restored. `None`: the client did not send it.
+    /// Content epoch when the cursor was created. It changes when a backup is restored. `None`: the client did not send
+    /// it.
     pub epoch: Option<u64>,
 }
 
@@ -50,8 +52,10 @@ impl Decode for EditCursor {
 
 request! {
     /// `POST /message/update`.
-    #[schema(example = json!({"channel_id": "group1", "channel_type": 2, "message_id": "2134882005774475264", "expected_version": "0",
-        "expected_content_epoch": "0", "request_id": "request1", "payload": "eyJ0eXBlIjoxLCJjb250ZW50IjoiaGVsbG8ifQ=="}))]
+    #[schema(example =
+        json!({"channel_id": "group1", "channel_type": 2, "message_id": "2134882005774475264", "expected_version": "0",
+        "expected_content_epoch": "0", "request_id": "request1",
+            "payload": "eyJ0eXBlIjoxLCJjb250ZW50IjoiaGVsbG8ifQ=="}))]
     MessageUpdate as "" {
         /// For a person channel (type 1): one of its two users. `channel_id` is the other one.
         login_uid: String,
@@ -61,7 +65,8 @@ request! {
         /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Message id, as text or as a number. A number that may have been rounded is refused when it could mean several messages.
+        /// Message id, as text or as a number. A number that may have been rounded is refused when it could mean
+        /// several messages.
         #[schema(value_type = String, min_length = 1)]
         message_id: RequestedId,
         /// The message id under the name that it has in responses. It takes precedence over `message_id`.
@@ -122,7 +127,8 @@ pub struct UpdatedMessages {
     pub next_update_cursor: String,
     /// There are more edits: send the next request immediately.
     pub more: bool,
-    /// True if the request had no cursor, or a cursor from before a backup was restored. The client must then reload the history.
+    /// True if the request had no cursor, or a cursor from before a backup was restored. The client must then reload
+    /// the history.
     pub reset_required: bool,
 }
 
@@ -133,9 +139,14 @@ mod tests {
 
     #[test]
     fn numeric_string_accepts_strings_and_numbers() {
-        let read =
-            |body: &str| decode::<Vec<NumericString>>(body.as_bytes()).map(|all| all.iter().map(|number| number.0).collect::<Vec<_>>());
-        assert_eq!(read(r#"["7",7,"",null,18446744073709551615]"#), Ok(vec![Some(7), Some(7), None, None, Some(u64::MAX)]));
+        let read = |body: &str| {
+            decode::<Vec<NumericString>>(body.as_bytes())
+                .map(|all| all.iter().map(|number| number.0).collect::<Vec<_>>())
+        };
+        assert_eq!(
+            read(r#"["7",7,"",null,18446744073709551615]"#),
+            Ok(vec![Some(7), Some(7), None, None, Some(u64::MAX)])
+        );
         for invalid in [r#"["x"]"#, r#"["-1"]"#, "[-1]", "[1.5]", "[1e3]", "[true]", "[[1]]"] {
             assert!(read(invalid).is_err(), "{invalid}");
         }

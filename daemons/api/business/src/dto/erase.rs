@@ -25,7 +25,8 @@ pub struct Erased {
     pub done: bool,
     /// Time of the first request. Unit: s since 1970.
     pub asked: i64,
-    /// Time at which the erasure ended. 0: not yet. Backups from before this time still contain the user's data. Unit: s since 1970.
+    /// Time at which the erasure ended. 0: not yet. Backups from before this time still contain the user's data. Unit:
+    /// s since 1970.
     pub finished: i64,
     /// Deleted messages: those that the user wrote, and replies that only this user could read.
     pub messages: u64,

@@ -31,10 +31,12 @@ request! {
         /// Id of the event. Repeating the latest event with the same id has no effect.
         #[schema(min_length = 1)]
         event_id: String,
-        /// `stream.delta`, `stream.close`, `stream.error`, `stream.cancel`, `stream.finish`, `stream.snapshot`, or any other.
+        /// `stream.delta`, `stream.close`, `stream.error`, `stream.cancel`, `stream.finish`, `stream.snapshot`, or any
+        /// other.
         #[schema(min_length = 1)]
         event_type: String,
-        /// A message can have several texts, each under its own *key*. This is the key of the event. Empty means `main`.
+        /// A message can have several texts, each under its own *key*. This is the key of the event. Empty means
+        /// `main`.
         event_key: String,
         /// `public`, `private` or `restricted`.
         visibility: String,

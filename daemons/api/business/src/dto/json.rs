@@ -28,8 +28,8 @@ impl Serialize for Json {
     }
 }
 
-/// Returns a member of the object in a body, exactly as the caller wrote it. If the member is given several times, the last one counts, as in
-/// [`super::decode()`].
+/// Returns a member of the object in a body, exactly as the caller wrote it. If the member is given several times, the
+/// last one counts, as in [`super::decode()`].
 pub fn raw_member(body: &[u8], name: &str) -> Json {
     let body = String::from_utf8_lossy(body);
     // Everything after the object is ignored.
@@ -79,7 +79,9 @@ impl Decode for StringMap {
     fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         match node {
             Node::Null => Ok(()),
-            Node::Object(members) => members.into_iter().try_for_each(|(_, value)| String::new().merge(value, field_path)),
+            Node::Object(members) => {
+                members.into_iter().try_for_each(|(_, value)| String::new().merge(value, field_path))
+            }
             other => Err(field_path.mismatch(&other, "map[string]string")),
         }
     }
@@ -93,7 +95,10 @@ mod tests {
     #[test]
     fn raw_member_preserves_the_json_text() {
         let payload_in = |body: &str| raw_member(body.as_bytes(), "payload").0;
-        assert_eq!(payload_in(r#"{"payload": {"a" : 1.0, "b":"\u4f60"}, "x":[{}]} behind"#), r#"{"a" : 1.0, "b":"\u4f60"}"#);
+        assert_eq!(
+            payload_in(r#"{"payload": {"a" : 1.0, "b":"\u4f60"}, "x":[{}]} behind"#),
+            r#"{"a" : 1.0, "b":"\u4f60"}"#
+        );
         assert_eq!(payload_in(r#"{"payload":1,"PayLoad":"x"}"#), r#""x""#);
         assert_eq!(
             (payload_in(r#"{"payload":null}"#), payload_in("{}"), payload_in("[]"), payload_in("")),

@@ -1,5 +1,6 @@
-//! Entries of the lists under `/cluster` (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. Their digits below a millisecond only
-//! distinguish entries. A field `x_format` is the field `x` as readable text, with times in UTC.
+//! Entries of the lists under `/cluster` (`docs/protocol/http.md` §11). Times without a unit are ns since 1970. Their
+//! digits below a millisecond only distinguish entries. A field `x_format` is the field `x` as readable text, with
+//! times in UTC.
 
 use serde::Serialize;
 

@@ -93,7 +93,11 @@ impl MessageResp {
     }
 
     /// Converts a message, and leaves the channel id and the sender's uid unchanged.
-    pub fn from_stored_verbatim(channel_id: &str, channel_type: ChannelType, stored_message: &StoredMessage<'_>) -> Self {
+    pub fn from_stored_verbatim(
+        channel_id: &str,
+        channel_type: ChannelType,
+        stored_message: &StoredMessage<'_>,
+    ) -> Self {
         let message = &stored_message.message;
         let flag = |bit: u8| u8::from(message.flags & bit != 0);
         Self {
@@ -119,8 +123,9 @@ impl MessageResp {
     }
 }
 
-/// Returns the channel id for responses. COMPAT: for a person channel `a@b`, this is the last part that differs from `from_uid`. For the system account
-/// `from_uid` is empty, so the result is always `b`. In a command channel, `b` keeps its suffix.
+/// Returns the channel id for responses. COMPAT: for a person channel `a@b`, this is the last part that differs from
+/// `from_uid`. For the system account `from_uid` is empty, so the result is always `b`. In a command channel, `b` keeps
+/// its suffix.
 fn external_channel_id<'a>(channel_id: &'a str, channel_type: ChannelType, from_uid: &str) -> &'a str {
     if channel_type != ChannelType::PERSON || !channel_id.contains('@') {
         return channel_id;
@@ -161,7 +166,9 @@ mod tests {
 
     #[test]
     fn channel_of_a_person_message_is_the_other_user() {
-        let id = |channel: &str, from: &str| MessageResp::new(channel, ChannelType::PERSON, &message(from, 0, b"")).channel_id;
+        let id = |channel: &str, from: &str| {
+            MessageResp::new(channel, ChannelType::PERSON, &message(from, 0, b"")).channel_id
+        };
         assert_eq!(id("u2@u1", "u1"), "u2");
         assert_eq!(id("u2@u1", "u2"), "u1");
         assert_eq!(id("u1@____system", "____system"), "____system");

@@ -150,7 +150,8 @@ pub struct LogSwitches {
     pub loki_on: u8,
 }
 
-/// Response of `/migrate/result`. It is constant, because this server does not have the original's migration from older versions.
+/// Response of `/migrate/result`. It is constant, because this server does not have the original's migration from older
+/// versions.
 #[derive(Debug, Clone, Copy, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct MigrationState {
     /// COMPAT: the original returns `running` if no migration was configured.

@@ -25,8 +25,8 @@ pub struct Reader {
     /// 0 or 1. Missing: it is not known at this moment.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub online: Option<u8>,
-    /// Sequence up to which the user has read. Sending a message counts as reading up to it; joining does not. This field and `unread` are missing if the user has no
-    /// conversation with this channel.
+    /// Sequence up to which the user has read. Sending a message counts as reading up to it; joining does not. This
+    /// field and `unread` are missing if the user has no conversation with this channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read_to_msg_seq: Option<u32>,
     /// Last sequence of the channel when the user joined it. The user is no reader of messages up to it. Missing: 0.
@@ -64,7 +64,8 @@ pub struct CountedReaders {
     pub messages: Vec<ReadersOfMessage>,
 }
 
-/// Number of members who have read a message. Only current members who had joined before the message was sent are counted.
+/// Number of members who have read a message. Only current members who had joined before the message was sent are
+/// counted.
 #[derive(Debug, Clone, Default, Serialize, PartialEq, Eq, utoipa::ToSchema)]
 pub struct ReadersOfMessage {
     /// Sequence of the message.

@@ -234,14 +234,16 @@ request! {
         /// Payload in base64. The client SDKs can show JSON such as `{"type":1,"content":"hi"}`.
         #[schema(value_type = String, format = Byte, min_length = 1)]
         payload: Blob,
-        /// Key from `/tag`. If the message is sent to `systemcmdonline` (type 8) with `no_persist`, it goes to the receivers of this tag.
+        /// Key from `/tag`. If the message is sent to `systemcmdonline` (type 8) with `no_persist`, it goes to the
+        /// receivers of this tag.
         tag_key: String,
     }
 }
 
 request! {
     /// `POST /message/sendbatch`.
-    #[schema(example = json!({"from_uid": "u1", "subscribers": ["u2"], "payload": "eyJ0eXBlIjoxLCJjb250ZW50IjoiaGkifQ=="}))]
+    #[schema(example =
+        json!({"from_uid": "u1", "subscribers": ["u2"], "payload": "eyJ0eXBlIjoxLCJjb250ZW50IjoiaGkifQ=="}))]
     MessageSendBatch as "" of (
         r#"struct { Header types.MessageHeader "json:\"header\""; FromUID string "json:\"from_uid\""; "#,
         r#"Subscribers []string "json:\"subscribers\""; Payload []uint8 "json:\"payload\"" }"#
@@ -272,7 +274,8 @@ request! {
         /// User who reads. For a person channel (type 1), `channel_id` is the other user.
         #[schema(min_length = 1)]
         login_uid: String,
-        /// If this equals `login_uid`, all messages have the `channel_id` of this request, including those that the user has received.
+        /// If this equals `login_uid`, all messages have the `channel_id` of this request, including those that the
+        /// user has received.
         uid: String,
         /// Channel; for type 1 the other user.
         #[schema(min_length = 1)]
@@ -326,7 +329,8 @@ request! {
         channel_type: u8,
         /// Sequences.
         message_seqs: Vec<u32>,
-        /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several messages.
+        /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several
+        /// messages.
         message_ids: Vec<RequestedId>,
         /// More ids. The name matches `message_idstr` in responses.
         #[schema(required = false)]
@@ -338,7 +342,8 @@ request! {
 
 request! {
     /// `POST /message`.
-    #[schema(example = json!({"login_uid": "u1", "channel_id": "group1", "channel_type": 2, "client_msg_no": "number1"}))]
+    #[schema(example =
+        json!({"login_uid": "u1", "channel_id": "group1", "channel_type": 2, "client_msg_no": "number1"}))]
     FindMessage as "" {
         /// User who reads. For a person channel (type 1), `channel_id` is the other user.
         login_uid: String,
@@ -348,7 +353,8 @@ request! {
         /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Id, as text or as a number. A number that may have been rounded is refused when it could mean several messages.
+        /// Id, as text or as a number. A number that may have been rounded is refused when it could mean several
+        /// messages.
         message_id: RequestedId as "int64",
         /// The message id under the name that it has in responses. It takes precedence over `message_id`.
         message_idstr: Option<RequestedId>,

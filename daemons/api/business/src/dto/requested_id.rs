@@ -1,8 +1,9 @@
 //! Message ids in requests.
 //!
-//! An id has 63 bits. Programs whose numbers are doubles (JavaScript, Lua, many JSON libraries) round it when they read a response, and send back the
-//! rounded number. Such a number stands for every id that has the same double. Other programs convert the double to an integer or to a string. Such a
-//! value may also be an exact id, so it is looked up first. If no message has that id, the value stands for all ids with the same double.
+//! An id has 63 bits. Programs whose numbers are doubles (JavaScript, Lua, many JSON libraries) round it when they read
+//! a response, and send back the rounded number. Such a number stands for every id that has the same double. Other
+//! programs convert the double to an integer or to a string. Such a value may also be an exact id, so it is looked up
+//! first. If no message has that id, the value stands for all ids with the same double.
 
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Type};
 use utoipa::openapi::{RefOr, Schema};
@@ -16,10 +17,12 @@ const EXACT_DOUBLE_LIMIT: u64 = 1 << 53;
 const TYPE_NAME: &str = "a message id";
 /// Maximum number of characters that an error quotes from a wrong text.
 const QUOTED_CHARS_MAX: usize = 40;
-/// Programs write at least this many digits for a number with an exponent. Lua, and PHP with its old `precision`, write the fewest.
+/// Programs write at least this many digits for a number with an exponent. Lua, and PHP with its old `precision`, write
+/// the fewest.
 const DIGITS_MIN: usize = 14;
 
-/// Message id in a request: the range from `first` to `last`. It contains one id, unless the number may have been rounded.
+/// Message id in a request: the range from `first` to `last`. It contains one id, unless the number may have been
+/// rounded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RequestedId {
     /// Number in the request.
@@ -38,7 +41,8 @@ impl RequestedId {
         Self { literal: id, first: id, last: id, may_be_exact: false }
     }
 
-    /// Returns the ids to look for first: only the written id, unless it was certainly rounded. Requests that change data use only these ids.
+    /// Returns the ids to look for first: only the written id, unless it was certainly rounded. Requests that change
+    /// data use only these ids.
     #[must_use]
     pub fn primary_range(self) -> Self {
         if self.may_be_exact { Self::exact(self.literal) } else { self }
@@ -60,7 +64,8 @@ impl RequestedId {
         (self.first..=self.last).contains(&id)
     }
 
-    /// Parses an id in a text, such as `message_idstr`. If the text has an exponent, a program has converted a rounded number to text.
+    /// Parses an id in a text, such as `message_idstr`. If the text has an exponent, a program has converted a rounded
+    /// number to text.
     pub fn parse_text(text: &str) -> Option<Self> {
         let text = text.trim();
         text.parse().map(Self::from_integer).ok().or_else(|| Self::parse_double(text))
@@ -75,13 +80,17 @@ impl RequestedId {
         Some(if is_rounded { Self::from_rounded(literal, double, 0) } else { Self::from_integer(literal) })
     }
 
-    /// Handles an integer that is either the exact id, or was converted from a double. Go and Java cast the double to an integer, and JavaScript
-    /// formats it as a string.
+    /// Handles an integer that is either the exact id, or was converted from a double. Go and Java cast the double to
+    /// an integer, and JavaScript formats it as a string.
     fn from_integer(literal: i64) -> Self {
         let double = literal as f64;
         let may_be_rounded = literal.unsigned_abs() >= EXACT_DOUBLE_LIMIT
             && (double_to_int(double) == i128::from(literal) || double.to_string() == literal.to_string());
-        if may_be_rounded { Self { may_be_exact: true, ..Self::from_rounded(literal, double, 0) } } else { Self::exact(literal) }
+        if may_be_rounded {
+            Self { may_be_exact: true, ..Self::from_rounded(literal, double, 0) }
+        } else {
+            Self::exact(literal)
+        }
     }
 
     /// Parses a number with a decimal point or an exponent.
@@ -93,9 +102,11 @@ impl RequestedId {
         }
         let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
         let digits = mantissa.trim_start_matches(['-', '+', '0', '.']).bytes().filter(u8::is_ascii_digit).count();
-        // Value of the last written digit. The digits after it were rounded away, so the id may differ by half of this value.
+        // Value of the last written digit. The digits after it were rounded away, so the id may differ by half of this
+        // value.
         let total_digits = literal.unsigned_abs().to_string().len();
-        let last_digit_value = 10_i64.saturating_pow(u32::try_from(total_digits.saturating_sub(digits.max(DIGITS_MIN))).unwrap_or(0));
+        let last_digit_value =
+            10_i64.saturating_pow(u32::try_from(total_digits.saturating_sub(digits.max(DIGITS_MIN))).unwrap_or(0));
         Some(Self::from_rounded(literal, double, last_digit_value / 2))
     }
 
@@ -125,7 +136,9 @@ impl Decode for RequestedId {
     fn merge(&mut self, node: Node, field_path: &mut FieldPath) -> Result<(), DecodeError> {
         let requested = match &node {
             Node::Null => return Ok(()),
-            Node::Number(text) => Self::parse_number(text).ok_or_else(|| field_path.error_for_value(format!("number {text}"), TYPE_NAME)),
+            Node::Number(text) => {
+                Self::parse_number(text).ok_or_else(|| field_path.error_for_value(format!("number {text}"), TYPE_NAME))
+            }
             Node::Text(text) => Self::parse_text(text).ok_or_else(|| {
                 let quoted: String = text.chars().take(QUOTED_CHARS_MAX).collect();
                 field_path.error_for_value(format!("string {quoted:?}"), TYPE_NAME)
@@ -140,7 +153,11 @@ impl Decode for RequestedId {
 impl utoipa::PartialSchema for RequestedId {
     fn schema() -> RefOr<Schema> {
         let item = |kind| ObjectBuilder::new().schema_type(kind).build();
-        OneOfBuilder::new().item(item(Type::String)).item(item(Type::Integer)).description(Some("Message id, best as text")).into()
+        OneOfBuilder::new()
+            .item(item(Type::String))
+            .item(item(Type::Integer))
+            .description(Some("Message id, best as text"))
+            .into()
     }
 }
 
@@ -173,7 +190,9 @@ mod tests {
             let requested = decode_ids(body)[0];
             assert_eq!(requested.primary_range(), RequestedId::exact(requested.literal), "{body}");
             assert!(
-                requested.fallback_range().is_some_and(|fallback| fallback.contains(ID) && fallback.fallback_range().is_none()),
+                requested
+                    .fallback_range()
+                    .is_some_and(|fallback| fallback.contains(ID) && fallback.fallback_range().is_none()),
                 "{body}: {requested:?}"
             );
         }
@@ -193,7 +212,10 @@ mod tests {
             assert!(decode::<Vec<RequestedId>>(invalid.as_bytes()).is_err(), "{invalid}");
         }
         let overflow_error = decode::<Vec<RequestedId>>(b"[9223372036854775808000]").unwrap_err().to_string();
-        assert_eq!(overflow_error, "json: cannot unmarshal number 9223372036854775808000 into Go value of type a message id");
+        assert_eq!(
+            overflow_error,
+            "json: cannot unmarshal number 9223372036854775808000 into Go value of type a message id"
+        );
     }
 
     #[test]

@@ -19,7 +19,8 @@ request! {
         channel_type: u8,
         /// Sequences.
         message_seqs: Vec<u32>,
-        /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several messages.
+        /// Ids, as text or as numbers. A number that may have been rounded is refused when it could mean several
+        /// messages.
         message_ids: Vec<RequestedId>,
         /// More ids. The name matches `message_idstr` in responses.
         #[schema(required = false)]
@@ -43,8 +44,8 @@ request! {
         channel_type: u8,
         /// Deletes the messages below this sequence. 0 deletes nothing.
         before_seq: Option<u64>,
-        /// Deletes the messages that were stored before this time, which must be in the past. Unit: s since 1970. If this field and `before_seq` are
-        /// both missing, all messages are deleted.
+        /// Deletes the messages that were stored before this time, which must be in the past. Unit: s since 1970. If
+        /// this field and `before_seq` are both missing, all messages are deleted.
         before_time: Option<i64>,
     }
 }
@@ -61,8 +62,8 @@ request! {
         /// Channel type.
         #[schema(minimum = 1)]
         channel_type: u8,
-        /// Older messages are deleted. Unit: s. For each of the three limits, 0 means no limit, and a missing field means that the configuration
-        /// applies. If all three are 0, the channel keeps everything.
+        /// Older messages are deleted. Unit: s. For each of the three limits, 0 means no limit, and a missing field
+        /// means that the configuration applies. If all three are 0, the channel keeps everything.
         max_age: Option<u64>,
         /// Maximum number of messages. The oldest ones are deleted first.
         max_count: Option<u64>,

@@ -1,11 +1,12 @@
-//! Parses JSON like Go's `encoding/json`. It reads only the first value of the input, keeps duplicate keys, keeps numbers as text, and has the same
-//! error texts.
+//! Parses JSON like Go's `encoding/json`. It reads only the first value of the input, keeps duplicate keys, keeps
+//! numbers as text, and has the same error texts.
 
 use std::fmt;
 
 use crate::limits::{JSON_DEPTH_MAX, JSON_VALUES_MAX};
 
-/// One JSON value. Members of an object keep their input order, including duplicates. The decoder uses the last duplicate.
+/// One JSON value. Members of an object keep their input order, including duplicates. The decoder uses the last
+/// duplicate.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Node {
     /// `null`.
@@ -18,7 +19,8 @@ pub enum Node {
     Text(String),
     /// An array.
     List(Vec<Node>),
-    /// A non-empty array of whole numbers from 0 to 255. It is stored compactly, because a payload may have a million bytes.
+    /// A non-empty array of whole numbers from 0 to 255. It is stored compactly, because a payload may have a million
+    /// bytes.
     Bytes(Vec<u8>),
     /// An object.
     Object(Vec<(String, Node)>),
@@ -108,7 +110,8 @@ pub fn scan_first(bytes: &[u8]) -> Result<(Node, &[u8]), ScanError> {
 struct Scanner<'a> {
     bytes: &'a [u8],
     pos: usize,
-    /// Number of values so far, counted in halves. A string counts as half a value, so that the uids of the largest groups fit into the limit.
+    /// Number of values so far, counted in halves. A string counts as half a value, so that the uids of the largest
+    /// groups fit into the limit.
     half_values: usize,
 }
 
@@ -174,7 +177,10 @@ impl Scanner<'_> {
         }
         loop {
             if token != b'"' {
-                return Err(ScanError::UnexpectedByte { byte: token, context: "looking for beginning of object key string" });
+                return Err(ScanError::UnexpectedByte {
+                    byte: token,
+                    context: "looking for beginning of object key string",
+                });
             }
             let key = self.string()?;
             match self.next_token()? {
@@ -218,8 +224,10 @@ impl Scanner<'_> {
             let digits_start = self.pos;
             self.skip_digits();
             let text = self.bytes.get(digits_start..self.pos).unwrap_or_default();
-            let byte =
-                std::str::from_utf8(text).ok().filter(|text| *text == "0" || !text.starts_with('0')).and_then(|text| text.parse().ok());
+            let byte = std::str::from_utf8(text)
+                .ok()
+                .filter(|text| *text == "0" || !text.starts_with('0'))
+                .and_then(|text| text.parse().ok());
             self.skip_space();
             match (byte, self.peek()) {
                 (Some(byte), Some(b',' | b']')) => bytes.push(byte),
@@ -328,8 +336,9 @@ impl Scanner<'_> {
         let mut unit = 0;
         for _ in 0..4 {
             let byte = self.next()?;
-            let digit =
-                char::from(byte).to_digit(16).ok_or(ScanError::UnexpectedByte { byte, context: "in \\u hexadecimal character escape" })?;
+            let digit = char::from(byte)
+                .to_digit(16)
+                .ok_or(ScanError::UnexpectedByte { byte, context: "in \\u hexadecimal character escape" })?;
             unit = unit << 4 | digit;
         }
         Ok(unit)
@@ -412,7 +421,11 @@ mod tests {
         let many = format!("[{}7]", "7,".repeat(2 * JSON_VALUES_MAX));
         assert_eq!(scan(many.as_bytes()), Ok(Node::Bytes(vec![7; 2 * JSON_VALUES_MAX + 1])));
         let number = |text: &str| Node::Number(text.into());
-        for (text, items) in [("[7,256]", vec![number("7"), number("256")]), ("[1.0]", vec![number("1.0")]), ("[-1]", vec![number("-1")])] {
+        for (text, items) in [
+            ("[7,256]", vec![number("7"), number("256")]),
+            ("[1.0]", vec![number("1.0")]),
+            ("[-1]", vec![number("-1")]),
+        ] {
             assert_eq!(scan(text.as_bytes()), Ok(Node::List(items)), "{text}");
         }
         for invalid in ["[01]", "[7,]", "[7 7]", "[7", "[,7]"] {

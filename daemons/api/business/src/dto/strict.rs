@@ -1,8 +1,10 @@
-//! Decodes requests strictly: unknown names and wrong values are refused, because a misread request could delete the wrong messages. This is only for
-//! routes that the original does not have, such as those that delete messages or ban users. Names are case-insensitive, as on all routes.
+//! Decodes requests strictly: unknown names and wrong values are refused, because a misread request could delete the
+//! wrong messages. This is only for routes that the original does not have, such as those that delete messages or ban
+//! users. Names are case-insensitive, as on all routes.
 //!
-//! Two things are accepted, because JSON libraries and wrappers of backends add them. A null counts as a missing member. An unknown name is ignored
-//! if the request also has a list with entries, because the list says exactly what is meant.
+//! Two things are accepted, because JSON libraries and wrappers of backends add them. A null counts as a missing
+//! member. An unknown name is ignored if the request also has a list with entries, because the list says exactly what
+//! is meant.
 
 use super::decode::{Decode, DecodeError, FieldPath};
 use super::scan::{Node, ScanError, scan_first};
@@ -11,8 +13,8 @@ use super::scan::{Node, ScanError, scan_first};
 const SIMILARITY_MIN: f64 = 0.88;
 /// Maximum number of characters that an error quotes from a name.
 const QUOTED_CHARS_MAX: usize = 40;
-/// Members that limit the effect of a request. Without them, all messages are deleted, or a ban never ends. If a request has such members and all of
-/// them are null, it is refused, because the caller has probably lost a value.
+/// Members that limit the effect of a request. Without them, all messages are deleted, or a ban never ends. If a
+/// request has such members and all of them are null, it is refused, because the caller has probably lost a value.
 const LIMITING_FIELDS: [&str; 3] = ["before_seq", "before_time", "seconds"];
 
 /// Members of a request.
@@ -163,11 +165,16 @@ mod tests {
     #[test]
     fn decodes_valid_requests() {
         let request: ClearMessages = decode_strict(br#" {"Channel_ID":"g","channel_type":2,"before_seq":7} "#).unwrap();
-        assert_eq!(request, ClearMessages { channel_id: "g".into(), channel_type: 2, before_seq: Some(7), ..ClearMessages::default() });
+        assert_eq!(
+            request,
+            ClearMessages { channel_id: "g".into(), channel_type: 2, before_seq: Some(7), ..ClearMessages::default() }
+        );
         // Go writes null for the lists that are not set.
-        let request: DeleteMessages = decode_strict(br#"{"message_seqs":[3,300],"message_ids":null,"client_msg_nos":null}"#).unwrap();
+        let request: DeleteMessages =
+            decode_strict(br#"{"message_seqs":[3,300],"message_ids":null,"client_msg_nos":null}"#).unwrap();
         assert_eq!(request.message_seqs, [3, 300]);
-        let request: DeleteMessages = decode_strict(br#"{"message_seqs":[3],"message_idstrs":["2134882005774475265"]}"#).unwrap();
+        let request: DeleteMessages =
+            decode_strict(br#"{"message_seqs":[3],"message_idstrs":["2134882005774475265"]}"#).unwrap();
         assert_eq!((request.message_seqs, request.message_idstrs[0].literal), (vec![3], 2_134_882_005_774_475_265));
     }
 
@@ -175,22 +182,35 @@ mod tests {
     fn null_counts_as_missing() {
         let request: DeleteMessages =
             decode_strict(br#"{"login_uid":null,"channel_id":"g","message_seqs":[3],"client_msg_nos":null}"#).unwrap();
-        assert_eq!(request, DeleteMessages { channel_id: "g".into(), message_seqs: vec![3], ..DeleteMessages::default() });
-        let request: ClearMessages = decode_strict(br#"{"login_uid":null,"channel_id":"g","before_seq":7,"before_time":null}"#).unwrap();
+        assert_eq!(
+            request,
+            DeleteMessages { channel_id: "g".into(), message_seqs: vec![3], ..DeleteMessages::default() }
+        );
+        let request: ClearMessages =
+            decode_strict(br#"{"login_uid":null,"channel_id":"g","before_seq":7,"before_time":null}"#).unwrap();
         assert_eq!(request, ClearMessages { channel_id: "g".into(), before_seq: Some(7), ..ClearMessages::default() });
-        let request: ChannelRetention = decode_strict(br#"{"login_uid":null,"max_age":7200,"max_count":null,"max_bytes":null}"#).unwrap();
+        let request: ChannelRetention =
+            decode_strict(br#"{"login_uid":null,"max_age":7200,"max_count":null,"max_bytes":null}"#).unwrap();
         assert_eq!(request, ChannelRetention { max_age: Some(7200), ..ChannelRetention::default() });
     }
 
     #[test]
     fn unknown_field_is_ignored_only_with_a_non_empty_list() {
         assert_eq!(decode_strict::<DeleteMessages>(br#"{"trace":"x","message_seqs":[3]}"#).unwrap().message_seqs, [3]);
-        assert_eq!(decode_strict::<DeleteMessages>(br#"{"client_msg_nos":["n"],"trace":{"id":1}}"#).unwrap().client_msg_nos, ["n"]);
-        for body in [r#"{"trace":1}"#, r#"{"trace":1,"message_seqs":[]}"#, r#"{"trace":1,"message_seqs":null,"channel_id":"g"}"#] {
+        assert_eq!(
+            decode_strict::<DeleteMessages>(br#"{"client_msg_nos":["n"],"trace":{"id":1}}"#).unwrap().client_msg_nos,
+            ["n"]
+        );
+        for body in [
+            r#"{"trace":1}"#,
+            r#"{"trace":1,"message_seqs":[]}"#,
+            r#"{"trace":1,"message_seqs":null,"channel_id":"g"}"#,
+        ] {
             assert!(decode_error::<DeleteMessages>(body).starts_with("unknown name \"trace\""), "{body}");
         }
         assert!(
-            decode_error::<ClearMessages>(r#"{"before_seq":9,"from_uid":"x"}"#).starts_with("unknown name \"from_uid\""),
+            decode_error::<ClearMessages>(r#"{"before_seq":9,"from_uid":"x"}"#)
+                .starts_with("unknown name \"from_uid\""),
             "it would limit more"
         );
         assert!(decode_error::<ChannelRetention>(r#"{"max_count":9,"maxAge":0}"#).contains("did you mean max_age?"));
@@ -202,7 +222,10 @@ mod tests {
             (r#"{"before_message_seq":2}"#, "unknown name \"before_message_seq\", did you mean before_seq?"),
             (r#"{"beforeSeq":9}"#, "unknown name \"beforeSeq\", did you mean before_seq?"),
             (r#"{"beforeTime":9}"#, "unknown name \"beforeTime\", did you mean before_time?"),
-            (r#"{"until":9}"#, "unknown name \"until\", there are login_uid, channel_id, channel_type, before_seq, before_time"),
+            (
+                r#"{"until":9}"#,
+                "unknown name \"until\", there are login_uid, channel_id, channel_type, before_seq, before_time",
+            ),
             (r#"{"before_seq":null}"#, "before_seq: expected a whole number from 0 on, found null"),
             (r#"{"before_seq":"9"}"#, "before_seq: expected a whole number from 0 on, found a text"),
             (r#"{"before_seq":9.0}"#, "before_seq: expected a whole number from 0 on, found 9.0"),
@@ -211,7 +234,10 @@ mod tests {
             (r#"{"channel_type":256}"#, "channel_type: expected a whole number from 0 to 255, found 256"),
             (r#"{"before_time":null,"before_seq":null}"#, "before_time: expected a whole number, found null"),
             (r#"{"before_seq":1,"BEFORE_SEQ":9}"#, "before_seq is given twice"),
-            (r#"{"channel_id":"g"},"before_seq":9}"#, "expected one object and nothing behind it, as {\"login_uid\": …}"),
+            (
+                r#"{"channel_id":"g"},"before_seq":9}"#,
+                "expected one object and nothing behind it, as {\"login_uid\": …}",
+            ),
             ("[]", "expected one object and nothing behind it, as {\"login_uid\": …}"),
             ("", "EOF"),
         ] {
@@ -220,14 +246,23 @@ mod tests {
         for (body, text) in [
             (r#"{"message_seqs":[1,null]}"#, "message_seqs: expected a list of whole numbers, found null"),
             (r#"{"message_seqs":["1"]}"#, "message_seqs: expected a whole number from 0 to 4294967295, found a text"),
-            (r#"{"message_ids":["x"]}"#, "message_ids: expected a message id, such as \"2134882005774475264\", found \"x\""),
-            (r#"{"message_idstrs":[true]}"#, "message_idstrs: expected a message id, such as \"2134882005774475264\", found true or false"),
+            (
+                r#"{"message_ids":["x"]}"#,
+                "message_ids: expected a message id, such as \"2134882005774475264\", found \"x\"",
+            ),
+            (
+                r#"{"message_idstrs":[true]}"#,
+                "message_idstrs: expected a message id, such as \"2134882005774475264\", found true or false",
+            ),
             (r#"{"message_ids":"7"}"#, "message_ids: expected a list of message ids, found a text"),
             (r#"{"client_msg_nos":"n"}"#, "client_msg_nos: expected a list of texts, found a text"),
             (r#"{"client_msg_no":"n"}"#, "unknown name \"client_msg_no\", did you mean client_msg_nos?"),
         ] {
             assert_eq!(decode_error::<DeleteMessages>(body), text, "{body}");
         }
-        assert_eq!(decode_error::<BarUser>(r#"{"uid":"u","seconds":null}"#), "seconds: expected a whole number from 0 on, found null");
+        assert_eq!(
+            decode_error::<BarUser>(r#"{"uid":"u","seconds":null}"#),
+            "seconds: expected a whole number from 0 on, found null"
+        );
     }
 }

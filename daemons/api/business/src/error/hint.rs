@@ -1,4 +1,5 @@
-//! English hints for the error texts of the original, most of which are Chinese. They say what is wrong, with the name of the field.
+//! English hints for the error texts of the original, most of which are Chinese. They say what is wrong, with the name
+//! of the field.
 
 use std::borrow::Cow;
 

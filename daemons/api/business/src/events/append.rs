@@ -28,7 +28,8 @@ const APPEND_FAILED: &str = "追加事件失败！";
 const STREAM_EVENTS: [&str; 6] = ["delta", "close", "error", "cancel", "finish", "snapshot"];
 
 static MISSING_PREFIX_WARNING: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
-/// Rate limit for the check whether an event's message exists, and for its warning. The check needs a read, which would slow down every event.
+/// Rate limit for the check whether an event's message exists, and for its warning. The check needs a read, which would
+/// slow down every event.
 static UNKNOWN_MESSAGE_CHECK: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(10));
 
 /// Accepts an event. Returns after receivers were notified. By then the event is also stored, unless it is a delta.
@@ -60,7 +61,11 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
     let message_id = match request.message_idstr.unwrap_or(request.message_id).primary_range() {
         requested if requested.is_exact() => requested.literal,
         // If the id could mean several messages, `client_msg_no` identifies the message.
-        requested => resolve_ids(node, &channel, &[requested], APPEND_FAILED).await.ok().and_then(|ids| ids.first().copied()).unwrap_or(0),
+        requested => resolve_ids(node, &channel, &[requested], APPEND_FAILED)
+            .await
+            .ok()
+            .and_then(|ids| ids.first().copied())
+            .unwrap_or(0),
     };
     let event = Event {
         event_number: 0,
@@ -91,7 +96,8 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
         tracing::warn!(
             client_msg_no = client_msg_no,
             channel_id = &*channel.id,
-            "the message of an event does not exist: nobody sees its text until a message with this client_msg_no is sent"
+            "the message of an event does not exist: nobody sees its text until a message with this client_msg_no is \
+             sent"
         );
     }
     Ok(TakenEvent {
@@ -106,18 +112,25 @@ pub async fn append(node: &dyn Node, request: MessageEvent) -> Result<TakenEvent
     })
 }
 
-/// Warns about an event type without the prefix `stream.`, because such an event does not extend the text. COMPAT: events of any type are accepted.
+/// Warns about an event type without the prefix `stream.`, because such an event does not extend the text. COMPAT:
+/// events of any type are accepted.
 fn warn_if_prefix_missing(event_type: &str, client_msg_no: &str) {
     if STREAM_EVENTS.contains(&event_type)
         && let Some(suppressed) = MISSING_PREFIX_WARNING.check()
     {
-        tracing::warn!(event_type, client_msg_no, suppressed, "an event changes no text: its type lacks the prefix `stream.`");
+        tracing::warn!(
+            event_type,
+            client_msg_no,
+            suppressed,
+            "an event changes no text: its type lacks the prefix `stream.`"
+        );
     }
 }
 
 /// Whether the channel has no message with this client number. False if that is not known in time.
 pub async fn is_message_missing(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> bool {
-    let found = timeout(DIAGNOSTIC_TIMEOUT, find_by_client_msg_no(node, &channel.id, channel.kind, client_msg_no)).await;
+    let found =
+        timeout(DIAGNOSTIC_TIMEOUT, find_by_client_msg_no(node, &channel.id, channel.kind, client_msg_no)).await;
     matches!(found, Ok(Ok(None)))
 }
 
@@ -161,8 +174,9 @@ pub(crate) async fn find_stream(node: &dyn Node, client_msg_no: &str) -> Result<
     }
 }
 
-/// Stores the channel, sender and id of a stream message under its client number, so that events need not name sender and message.
-/// `needs_idle_timeout`: phones get the message only at its end, so the node ends it if the backend does not ([`super::idle`]).
+/// Stores the channel, sender and id of a stream message under its client number, so that events need not name sender
+/// and message. `needs_idle_timeout`: phones get the message only at its end, so the node ends it if the backend does
+/// not ([`super::idle`]).
 ///
 /// # Errors
 /// [`NodeError`]. The call can be repeated.
@@ -177,7 +191,12 @@ pub async fn register_stream(
     if !node.supports_events() {
         return Ok(());
     }
-    let row = pb::StreamRow { channel: Some(channel_ref(channel)), from_uid: from_uid.to_owned(), message_id, deleted: false };
+    let row = pb::StreamRow {
+        channel: Some(channel_ref(channel)),
+        from_uid: from_uid.to_owned(),
+        message_id,
+        deleted: false,
+    };
     let add_to_open = (needs_idle_timeout && node.feature_level() >= CHANGES)
         .then(|| change_open_streams(pb::command::Change::Add, vec![client_msg_no.to_owned()]));
     node.propose([row.put_command(client_msg_no)].into_iter().chain(add_to_open).collect()).await

@@ -1,7 +1,7 @@
 //! Ends streams whose backend has stopped writing, so that phones get their text (`docs/protocol/semantics.md` §13.7).
 //!
-//! The cluster keeps a list of the streams that may be open, so no crash loses one. The idle time is measured in memory, and starts again with this
-//! process.
+//! The cluster keeps a list of the streams that may be open, so no crash loses one. The idle time is measured in
+//! memory, and starts again with this process.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,7 +37,8 @@ pub(crate) fn has_content(payload: &[u8]) -> bool {
     serde_json::from_slice::<Fields>(payload).is_ok()
 }
 
-/// Ends the streams that have had no event for `timeout`, and removes ended ones from the list. A zero `timeout` ends none. Runs until it is dropped.
+/// Ends the streams that have had no event for `timeout`, and removes ended ones from the list. A zero `timeout` ends
+/// none. Runs until it is dropped.
 pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
     let timeout = if timeout.is_zero() { Duration::MAX } else { timeout };
     let mut activity = Activity::new();
@@ -55,7 +56,8 @@ pub async fn end_idle_streams(node: Arc<dyn Node>, timeout: Duration) {
 async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Result<Activity, NodeError> {
     let (mut activity, mut after) = (Activity::new(), String::new());
     loop {
-        let page = node.scan(pb::ScanRequest { list: Some(open_streams_key()), after, limit: IDLE_STREAMS_PAGE }).await?;
+        let page =
+            node.scan(pb::ScanRequest { list: Some(open_streams_key()), after, limit: IDLE_STREAMS_PAGE }).await?;
         let mut client_msg_nos: Vec<String> = page.members.into_iter().map(|member| member.uid).collect();
         let Some(last) = client_msg_nos.last().cloned() else { return Ok(activity) };
         let mut idle = Vec::new();
@@ -66,7 +68,8 @@ async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Resul
                 .filter(|(old_revision, _)| *old_revision == revision)
                 .map_or_else(Instant::now, |(_, since)| *since);
             let is_idle = since.elapsed() >= timeout;
-            // A stream whose keys have all ended may be complete without a `main`. It is only watched for a while, in case `main` still begins.
+            // A stream whose keys have all ended may be complete without a `main`. It is only watched for a while, in
+            // case `main` still begins.
             if timeout == Duration::MAX || is_idle && events.all_keys_terminal() {
                 continue;
             }
@@ -76,7 +79,9 @@ async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Resul
             }
         }
         stream::iter(idle)
-            .for_each_concurrent(IDLE_STREAMS_CONCURRENCY, |(client_msg_no, row, revision)| end_stream(node, client_msg_no, row, revision))
+            .for_each_concurrent(IDLE_STREAMS_CONCURRENCY, |(client_msg_no, row, revision)| {
+                end_stream(node, client_msg_no, row, revision)
+            })
             .await;
         client_msg_nos.retain(|client_msg_no| !activity.contains_key(client_msg_no));
         if !client_msg_nos.is_empty() {
@@ -90,19 +95,34 @@ async fn sweep(node: &dyn Node, previous: &Activity, timeout: Duration) -> Resul
 }
 
 /// Returns the client number, row and state of those streams that have not ended.
-async fn load_open_streams(node: &dyn Node, client_msg_nos: &[String]) -> Result<Vec<(String, pb::StreamRow, pb::Events)>, NodeError> {
-    let queries =
-        client_msg_nos.iter().map(|client_msg_no| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) }).collect();
-    let row =
-        |(client_msg_no, response): (&String, pb::Answer)| Some((client_msg_no.clone(), pb::StreamRow::decode(&*response.value?).ok()?));
-    let rows: Vec<_> =
-        client_msg_nos.iter().zip(lookup_all(node, queries).await?).filter_map(row).filter(|(_, row)| !row.deleted).collect();
+async fn load_open_streams(
+    node: &dyn Node,
+    client_msg_nos: &[String],
+) -> Result<Vec<(String, pb::StreamRow, pb::Events)>, NodeError> {
+    let queries = client_msg_nos
+        .iter()
+        .map(|client_msg_no| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) })
+        .collect();
+    let row = |(client_msg_no, response): (&String, pb::Answer)| {
+        Some((client_msg_no.clone(), pb::StreamRow::decode(&*response.value?).ok()?))
+    };
+    let rows: Vec<_> = client_msg_nos
+        .iter()
+        .zip(lookup_all(node, queries).await?)
+        .filter_map(row)
+        .filter(|(_, row)| !row.deleted)
+        .collect();
     let streams = rows
         .iter()
         .map(|(client_msg_no, row)| pb::EventsOf { channel: row.channel.clone(), client_msg_no: client_msg_no.clone() })
         .collect();
-    let states = rows.into_iter().zip(node.stored_events(pb::EventsRequest { of: streams, values_max: Some(0), public: false }).await?);
-    Ok(states.filter(|(_, events)| !events.has_ended()).map(|((client_msg_no, row), events)| (client_msg_no, row, events)).collect())
+    let states = rows
+        .into_iter()
+        .zip(node.stored_events(pb::EventsRequest { of: streams, values_max: Some(0), public: false }).await?);
+    Ok(states
+        .filter(|(_, events)| !events.has_ended())
+        .map(|((client_msg_no, row), events)| (client_msg_no, row, events))
+        .collect())
 }
 
 /// Sends the `stream.error` that the backend did not send. After a failure the next sweep sends it again.
@@ -127,7 +147,9 @@ async fn end_stream(node: &dyn Node, client_msg_no: String, row: pb::StreamRow, 
         payload: r#"{"error":"timeout"}"#,
     };
     match node.send_event(event).await.map(|outcome| outcome.refusal) {
-        Ok(None) => tracing::info!(client_msg_no, channel = channel.id, "ended a stream without events (channel.streamTimeout)"),
+        Ok(None) => {
+            tracing::info!(client_msg_no, channel = channel.id, "ended a stream without events (channel.streamTimeout)")
+        }
         failed => tracing::debug!(client_msg_no, ?failed, "an idle stream was not ended"),
     }
 }

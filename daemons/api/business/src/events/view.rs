@@ -1,4 +1,5 @@
-//! Reads the current state of streams: for the fields of stream messages, and for the response of `POST /message/eventsync`.
+//! Reads the current state of streams: for the fields of stream messages, and for the response of
+//! `POST /message/eventsync`.
 
 use serde::Deserialize;
 use wk_proto::cluster::v1 as pb;
@@ -8,7 +9,10 @@ use wk_types::channel::internal_id;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::append::find_stream;
-use crate::dto::{EventKeyMeta, EventMeta, EventSync, EventSyncHint, Json, MessageResp, Snapshot, StreamFields, SyncedEvent, SyncedEvents};
+use crate::dto::{
+    EventKeyMeta, EventMeta, EventSync, EventSyncHint, Json, MessageResp, Snapshot, StreamFields, SyncedEvent,
+    SyncedEvents,
+};
 use crate::error::{ApiError, internal_error};
 use crate::history::{channel_ref, decode_page};
 use crate::limits::{EVENTS_BYTES_MAX, EVENTS_LIMIT, EVENTS_LIMIT_MAX, STREAMS_PER_QUERY};
@@ -25,17 +29,24 @@ pub fn stream_messages<'a>(
     messages.iter_mut().filter(move |message| is_stream(message)).map(move |message| (channel, message))
 }
 
-/// Adds the current state of its events to each stream message. Snapshots are included if `mode` is `full` or empty. On the port for
-/// clients, private keys are left out.
-pub async fn fill_stream_state(node: &dyn Node, mut streams: Vec<(&ChannelKey, &mut MessageResp)>, mode: &str) -> Result<(), NodeError> {
+/// Adds the current state of its events to each stream message. Snapshots are included if `mode` is `full` or empty. On
+/// the port for clients, private keys are left out.
+pub async fn fill_stream_state(
+    node: &dyn Node,
+    mut streams: Vec<(&ChannelKey, &mut MessageResp)>,
+    mode: &str,
+) -> Result<(), NodeError> {
     let full = matches!(mode.trim().to_lowercase().as_str(), "" | "full");
     let values_max = Some(EVENTS_BYTES_MAX.min(memory_budget::response_bytes_max()) as u64);
     let mut budget = pb::EventsRequest { of: Vec::new(), values_max, public: memory_budget::is_client_request() };
     for chunk in streams.chunks_mut(STREAMS_PER_QUERY) {
         let refs = chunk.iter().map(|(channel, message)| stream_ref(channel, &message.client_msg_no)).collect();
         let request = pb::EventsRequest { of: refs, ..budget };
-        let found =
-            memory_budget::read(|| read_current(node, request.clone()), |all: &Vec<pb::Events>| all.iter().map(value_bytes).sum()).await?;
+        let found = memory_budget::read(
+            || read_current(node, request.clone()),
+            |all: &Vec<pb::Events>| all.iter().map(value_bytes).sum(),
+        )
+        .await?;
         for ((_, message), mut events) in chunk.iter_mut().zip(found) {
             if !events.keys.is_empty() && has_foreign_client_msg_no(node, message).await? {
                 continue;
@@ -57,7 +68,8 @@ fn hide_private(events: &mut pb::Events) {
     events.keys.iter_mut().filter(|key| key.is_private()).for_each(|key| key.error.clear());
 }
 
-/// Whether a client has given its message the number of another stream. Otherwise any member could read a recalled answer in this way.
+/// Whether a client has given its message the number of another stream. Otherwise any member could read a recalled
+/// answer in this way.
 async fn has_foreign_client_msg_no(node: &dyn Node, message: &MessageResp) -> Result<bool, NodeError> {
     if !message.is_from_client {
         return Ok(false);
@@ -66,7 +78,8 @@ async fn has_foreign_client_msg_no(node: &dyn Node, message: &MessageResp) -> Re
     Ok(stream.is_some_and(|stream| stream.message_id != 0 && stream.message_id != message.message_id))
 }
 
-/// True when a backend or a user has edited the message of a stream. Apps show the text of a stream instead of the payload, so the text must be removed.
+/// True when a backend or a user has edited the message of a stream. Apps show the text of a stream instead of the
+/// payload, so the text must be removed.
 fn is_replaced(message: &MessageResp, fields: &StreamFields) -> bool {
     #[derive(Deserialize)]
     struct ContentPayload {
@@ -75,8 +88,8 @@ fn is_replaced(message: &MessageResp, fields: &StreamFields) -> bool {
     if message.change != MessageChange::Unspecified {
         return message.change != MessageChange::StreamEnd;
     }
-    // Edits from before feature level 7 do not say who made them. When a stream ends, the node itself edits the message, with the text as `content`.
-    // After a `stream.finish`, the text may be longer than this `content`.
+    // Edits from before feature level 7 do not say who made them. When a stream ends, the node itself edits the
+    // message, with the text as `content`. After a `stream.finish`, the text may be longer than this `content`.
     let matches_text = |ContentPayload { content }: ContentPayload| {
         let (content, text) = (content.as_bytes(), &*fields.stream_data);
         content == text || fields.end == 0 && !content.is_empty() && text.starts_with(content)
@@ -101,7 +114,8 @@ fn stream_ref(channel: &ChannelKey, client_msg_no: &str) -> pb::EventsOf {
 /// Reads the current state of streams. Streams that have not ended are read from the owner of their channel.
 async fn read_current(node: &dyn Node, request: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
     let mut all = node.stored_events(request.clone()).await?;
-    let mut open: Vec<usize> = all.iter().enumerate().filter(|(_, events)| !events.all_keys_terminal()).map(|(index, _)| index).collect();
+    let mut open: Vec<usize> =
+        all.iter().enumerate().filter(|(_, events)| !events.all_keys_terminal()).map(|(index, _)| index).collect();
     if open.is_empty() {
         return Ok(all);
     }
@@ -134,7 +148,8 @@ async fn read_current(node: &dyn Node, request: pb::EventsRequest) -> Result<Vec
 
 /// Reads the current state of one stream, without its values.
 pub async fn read_status(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str) -> Result<pb::Events, NodeError> {
-    let request = pb::EventsRequest { of: vec![stream_ref(channel, client_msg_no)], values_max: Some(0), public: false };
+    let request =
+        pb::EventsRequest { of: vec![stream_ref(channel, client_msg_no)], values_max: Some(0), public: false };
     Ok(read_current(node, request).await?.pop().unwrap_or_default())
 }
 
@@ -228,7 +243,10 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
     let read = async {
         let channel = resolve_channel(node, &request).await?;
         let stored = node
-            .stored_events(pb::EventsRequest { of: vec![stream_ref(&channel, client_msg_no)], ..pb::EventsRequest::default() })
+            .stored_events(pb::EventsRequest {
+                of: vec![stream_ref(&channel, client_msg_no)],
+                ..pb::EventsRequest::default()
+            })
             .await?
             .pop()
             .unwrap_or_default();
@@ -236,11 +254,16 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
     };
     let stored = read.await.map_err(|err: NodeError| internal_error("加载事件失败！", &err))?;
     let (key_filter, after_seq) = (request.event_key.trim(), request.from_msg_event_seq);
-    let mut keys: Vec<pb::EventKey> =
-        stored.keys.into_iter().filter(|key| key.seq > after_seq && (key_filter.is_empty() || key.key == key_filter)).collect();
+    let mut keys: Vec<pb::EventKey> = stored
+        .keys
+        .into_iter()
+        .filter(|key| key.seq > after_seq && (key_filter.is_empty() || key.key == key_filter))
+        .collect();
     keys.sort_unstable_by_key(|key| key.seq);
-    let is_visible = |key: &pb::EventKey| request.include_private == 1 || !matches!(&*key.visibility, "private" | "restricted");
-    let mut events: Vec<SyncedEvent> = keys.into_iter().filter(is_visible).take(limit + 1).map(to_synced_event).collect();
+    let is_visible =
+        |key: &pb::EventKey| request.include_private == 1 || !matches!(&*key.visibility, "private" | "restricted");
+    let mut events: Vec<SyncedEvent> =
+        keys.into_iter().filter(is_visible).take(limit + 1).map(to_synced_event).collect();
     let more = events.len() > limit;
     events.truncate(limit);
     Ok(SyncedEvents {
@@ -254,7 +277,12 @@ pub async fn sync(node: &dyn Node, request: EventSync) -> Result<SyncedEvents, A
 }
 
 /// Reads the message of a stream, and returns whether its text was replaced, recalled or deleted.
-async fn is_text_replaced(node: &dyn Node, channel: &ChannelKey, client_msg_no: &str, events: &pb::Events) -> Result<bool, NodeError> {
+async fn is_text_replaced(
+    node: &dyn Node,
+    channel: &ChannelKey,
+    client_msg_no: &str,
+    events: &pb::Events,
+) -> Result<bool, NodeError> {
     let Some(fields) = stream_fields(client_msg_no, events.clone(), false) else { return Ok(false) };
     let stream = find_stream(node, client_msg_no).await?.filter(|stream| stream.message_id != 0);
     let Some(stream) = stream.filter(|stream| stream.channel == Some(channel_ref(channel))) else { return Ok(false) };
@@ -264,12 +292,14 @@ async fn is_text_replaced(node: &dyn Node, channel: &ChannelKey, client_msg_no: 
     if !has_ended(&fields) {
         return Ok(false);
     }
-    let request = pb::FindRequest { channel: stream.channel, message_ids: vec![stream.message_id], ..pb::FindRequest::default() };
+    let request =
+        pb::FindRequest { channel: stream.channel, message_ids: vec![stream.message_id], ..pb::FindRequest::default() };
     let found = memory_budget::read(|| node.find(request.clone()), |reply: &pb::FindReply| reply.records.len()).await?;
     Ok(decode_page(channel, &found.records)?.first().is_some_and(|message| is_replaced(message, &fields)))
 }
 
-/// Finds the channel of a stream. Without a sender, the id is already an internal one, or the sender is looked up by the client number.
+/// Finds the channel of a stream. Without a sender, the id is already an internal one, or the sender is looked up by
+/// the client number.
 async fn resolve_channel(node: &dyn Node, request: &EventSync) -> Result<ChannelKey, NodeError> {
     let kind = ChannelType(request.channel_type);
     let id = &request.channel_id;
@@ -300,7 +330,8 @@ fn to_synced_event(key: pb::EventKey) -> SyncedEvent {
         end_status["error"] = key.error.clone().into();
     }
     // Text that still grows is not returned here.
-    let key = if status.is_terminal() { key } else { pb::EventKey { text: String::new(), payload: String::new(), ..key } };
+    let key =
+        if status.is_terminal() { key } else { pb::EventKey { text: String::new(), payload: String::new(), ..key } };
     let payload = to_snapshot(key).unwrap_or_else(|| Snapshot::Json(Json(end_status.to_string())));
     SyncedEvent { msg_event_seq, event_id, event_key, event_type, visibility, occurred_at, payload }
 }

@@ -62,7 +62,8 @@ fn range_bounds_are_handled_in_both_directions() {
     assert_eq!(run_sync(&cluster, sync_request(0, 1, 10, 1)), (vec![], 0, 0, 1));
     assert_eq!(run_sync(&cluster, sync_request(6, 0, 10, 1)), (vec![], 0, 6, 0));
     assert_eq!(run_sync(&cluster, sync_request(0, 3, 2, 1)), (vec![1, 2], 1, 0, 3));
-    // Without a limit, `more` is always 1. Reading upwards returns everything. Reading downwards, or without bounds, returns nothing.
+    // Without a limit, `more` is always 1. Reading upwards returns everything. Reading downwards, or without bounds,
+    // returns nothing.
     assert_eq!(run_sync(&cluster, sync_request(1, 0, 0, 1)), (vec![1, 2, 3, 4, 5], 1, 1, 0));
     assert_eq!(run_sync(&cluster, sync_request(3, 0, 0, 0)), (vec![], 1, 3, 0));
     assert_eq!(run_sync(&cluster, sync_request(0, 0, 0, 0)), (vec![], 1, 0, 0));
@@ -75,15 +76,25 @@ fn page_continues_after_a_sequence_gap() {
     // The SDK for iOS asks in this way for the messages between 10 and 51.
     assert_eq!(run_sync(&cluster, sync_request(11, 52, 5, 1)), ((51..=55).collect(), 1, 11, 52));
     assert_eq!(run_sync(&cluster, sync_request(50, 9, 5, 0)), ((6..=10).collect(), 1, 50, 9));
-    // No extra messages are added if the range has a message before the gap, if it fits into the limit, or if the limit is 1 or 0.
+    // No extra messages are added if the range has a message before the gap, if it fits into the limit, or if the limit
+    // is 1 or 0.
     assert_eq!(run_sync(&cluster, sync_request(10, 52, 5, 1)).0, [10, 51]);
     assert_eq!(run_sync(&cluster, sync_request(51, 9, 5, 0)).0, [10, 51]);
     assert_eq!(run_sync(&cluster, sync_request(11, 52, 41, 1)).0, [51]);
-    assert_eq!([run_sync(&cluster, sync_request(11, 52, 1, 1)).0, run_sync(&cluster, sync_request(11, 52, 0, 1)).0], [[51], [51]]);
+    assert_eq!(
+        [run_sync(&cluster, sync_request(11, 52, 1, 1)).0, run_sync(&cluster, sync_request(11, 52, 0, 1)).0],
+        [[51], [51]]
+    );
     // The end or the beginning of a log is not a gap.
-    assert_eq!([run_sync(&cluster, sync_request(1000, 59, 5, 0)).0, run_sync(&cluster, sync_request(u64::MAX, 59, 5, 0)).0], [[60], [60]]);
+    assert_eq!(
+        [run_sync(&cluster, sync_request(1000, 59, 5, 0)).0, run_sync(&cluster, sync_request(u64::MAX, 59, 5, 0)).0],
+        [[60], [60]]
+    );
     (1..=10).for_each(|seq| cluster.remove_message(&group("g1"), seq));
-    assert_eq!([run_sync(&cluster, sync_request(1, 52, 5, 1)).0, run_sync(&cluster, sync_request(5, 52, 5, 1)).0], [[51], [51]]);
+    assert_eq!(
+        [run_sync(&cluster, sync_request(1, 52, 5, 1)).0, run_sync(&cluster, sync_request(5, 52, 5, 1)).0],
+        [[51], [51]]
+    );
 }
 
 #[test]
@@ -103,7 +114,9 @@ fn negative_limit_returns_the_oldest_message() {
 #[test]
 fn missing_log_returns_an_empty_page() {
     let cluster = cluster_with_log(0, 500);
-    for (start, end, limit, ascending, more) in [(4, 0, 5, 0, 0), (3, 7, 2, 1, 0), (0, 0, 10, 0, 0), (2, 4, 10, 0, 0), (1, 0, 0, 1, 1)] {
+    for (start, end, limit, ascending, more) in
+        [(4, 0, 5, 0, 0), (3, 7, 2, 1, 0), (0, 0, 10, 0, 0), (2, 4, 10, 0, 0), (1, 0, 0, 1, 1)]
+    {
         assert_eq!(run_sync(&cluster, sync_request(start, end, limit, ascending)), (vec![], more, start, end));
     }
 }
@@ -127,7 +140,9 @@ fn refuses_empty_channel_id_and_login_uid() {
 
 #[test]
 fn resolves_the_log_of_a_query() {
-    let id = |channel, kind, login, internal| resolve_query_log(channel, ChannelType(kind), login, internal).map(|key| key.id.to_string());
+    let id = |channel, kind, login, internal| {
+        resolve_query_log(channel, ChannelType(kind), login, internal).map(|key| key.id.to_string())
+    };
     assert_eq!(id("u2", 1, "u1", false), Ok("u2@u1".into()));
     assert_eq!(id("u2@u1", 1, "", true), Ok("u2@u1".into()));
     assert_eq!(id("g1", 2, "", false), Ok("g1".into()));
@@ -158,7 +173,8 @@ fn model(last: u64, start: u64, end: u64, limit: u64, ascending: bool) -> (Vec<u
 
 proptest! {
     #[test]
-    fn matches_the_reference_model(last in 1_u64..40, start in 0_u64..50, end in 0_u64..50, limit in 0_i64..30, ascending: bool, page_size in 1_usize..10) {
+    fn matches_the_reference_model(last in 1_u64..40, start in 0_u64..50, end in 0_u64..50, limit in 0_i64..30,
+        ascending: bool, page_size in 1_usize..10) {
         let cluster = cluster_with_log(last, page_size);
         let (seqs, more, ..) = run_sync(&cluster, sync_request(start, end, limit, i64::from(ascending)));
         prop_assert_eq!((seqs, more), model(last, start, end, u64::try_from(limit).unwrap(), ascending));
@@ -172,5 +188,8 @@ fn corrupt_records_fail_to_decode() {
     let request = pb::ReadRequest { channel: Some(channel_ref(&channel)), first: 1, limit: 2, ..Default::default() };
     let records = runtime.block_on(cluster_with_log(2, 2).read(request)).unwrap().records;
     assert_eq!(decode_page(&channel, &records).unwrap().len(), 2);
-    assert!(matches!(decode_page(&channel, &records[..records.len() - 1]), Err(NodeError::Cluster(CallError::Mismatch))));
+    assert!(matches!(
+        decode_page(&channel, &records[..records.len() - 1]),
+        Err(NodeError::Cluster(CallError::Mismatch))
+    ));
 }

@@ -1,7 +1,8 @@
 //! Merges the metrics of all daemons of the node into one page.
 //!
-//! The pages are read from the admin sockets of the daemons, all in parallel. Samples get the labels `daemon` and `slot`, which separate the
-//! same metric of several processes. The HELP and TYPE lines of each family appear once. No label names the node, because the scraper adds it.
+//! The pages are read from the admin sockets of the daemons, all in parallel. Samples get the labels `daemon` and
+//! `slot`, which separate the same metric of several processes. The HELP and TYPE lines of each family appear once. No
+//! label names the node, because the scraper adds it.
 
 use std::collections::HashMap;
 
@@ -23,7 +24,11 @@ const DISK_SPACE_COMPONENT: &str = "wk.cluster.room";
 
 /// Reads the pages of all other instances in the table that are `filter`. Pages that do not arrive in
 /// time are left out. Also returns the number of missing pages.
-pub async fn fetch_metrics(table: &Table, local_name: InstanceName, filter: impl Fn(Daemon) -> bool) -> (Vec<(InstanceName, String)>, u64) {
+pub async fn fetch_metrics(
+    table: &Table,
+    local_name: InstanceName,
+    filter: impl Fn(Daemon) -> bool,
+) -> (Vec<(InstanceName, String)>, u64) {
     let others = table.instances().filter(|row| row.name != local_name && filter(row.name.daemon));
     let rows = others.filter(|row| row.is_dialable() && !row.health_socket.as_os_str().is_empty());
     let requests = rows.cloned().map(|row| async move {
@@ -65,14 +70,21 @@ pub async fn cluster_problem(table: &Table) -> Option<ClusterProblem> {
         let mut problems = components.into_iter().filter(|component| !component.serving && !component.why.is_empty());
         let first = problems.next()?;
         // Any other problem is worse than a full disk.
-        let worst =
-            std::iter::once(first.clone()).chain(problems).find(|component| component.name != DISK_SPACE_COMPONENT).unwrap_or(first);
-        Some(if worst.name == DISK_SPACE_COMPONENT { ClusterProblem::DiskFull(worst.why) } else { ClusterProblem::NotServing(worst.why) })
+        let worst = std::iter::once(first.clone())
+            .chain(problems)
+            .find(|component| component.name != DISK_SPACE_COMPONENT)
+            .unwrap_or(first);
+        Some(if worst.name == DISK_SPACE_COMPONENT {
+            ClusterProblem::DiskFull(worst.why)
+        } else {
+            ClusterProblem::NotServing(worst.why)
+        })
     };
     timeout(GATHER_DEADLINE, request).await.ok().flatten()
 }
 
-/// Reads the trace of a message from each process. Processes of an earlier release, and those that do not respond in time, are left out.
+/// Reads the trace of a message from each process. Processes of an earlier release, and those that do not respond in
+/// time, are left out.
 pub async fn fetch_traces(table: &Table, message_id: MessageId) -> Vec<ProcessTrace> {
     query_traces(table, |_| true, message_id).await
 }
@@ -83,7 +95,8 @@ pub async fn fetch_refusals(table: &Table) -> Vec<RefusedMessage> {
     merge_refusals(query_traces(table, records_refusals, 0).await.into_iter().flat_map(|trace| trace.reply.refused))
 }
 
-/// Combines the reports about each refused message. Gateways know its sender, other processes know the plugin or hook that refused it.
+/// Combines the reports about each refused message. Gateways know its sender, other processes know the plugin or hook
+/// that refused it.
 pub fn merge_refusals(reports: impl Iterator<Item = RefusedMessage>) -> Vec<RefusedMessage> {
     let (refusers, mut messages): (Vec<_>, Vec<_>) = reports.partition(|report| !report.by.is_empty());
     let refusers: HashMap<i64, String> = refusers.into_iter().map(|report| (report.message_id, report.by)).collect();
@@ -94,7 +107,9 @@ pub fn merge_refusals(reports: impl Iterator<Item = RefusedMessage>) -> Vec<Refu
 }
 
 async fn query_traces(table: &Table, filter: impl Fn(Daemon) -> bool, message_id: MessageId) -> Vec<ProcessTrace> {
-    let rows = table.instances().filter(|row| filter(row.name.daemon) && row.is_dialable() && !row.health_socket.as_os_str().is_empty());
+    let rows = table
+        .instances()
+        .filter(|row| filter(row.name.daemon) && row.is_dialable() && !row.health_socket.as_os_str().is_empty());
     let requests = rows.map(|row| async move {
         let request = async {
             let mut client = AdminClient::new(dial(&row.health_socket).await.ok()?);
@@ -114,7 +129,8 @@ async fn fetch_page(row: &Row) -> Result<String, String> {
 
 /// The response to `/metrics`.
 pub fn metrics_response(pages: &[(InstanceName, String)]) -> Response {
-    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8; escaping=values")], merge(pages)).into_response()
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8; escaping=values")], merge(pages))
+        .into_response()
 }
 
 /// Merges pages into one valid page, with the labels `daemon` and `slot`.
@@ -130,9 +146,13 @@ mod tests {
     #[test]
     fn merges_metric_families_of_several_daemons() {
         let page = "# HELP a_total A.\n# TYPE a_total counter\na_total 1\n\
-                    # HELP h H.\n# TYPE h histogram\nh_bucket{le=\"1\"} 0\nh_bucket{le=\"+Inf\"} 2\nh_sum 3\nh_count 2\n";
+                    # HELP h H.\n# TYPE h histogram\nh_bucket{le=\"1\"} 0\nh_bucket{le=\"+Inf\"} 2\nh_sum 3\n\
+                    h_count 2\n";
         let user = ("worker.user@0".parse().unwrap(), page.to_owned());
-        let push = ("worker.push@1".parse().unwrap(), "# HELP a_total A.\n# TYPE a_total counter\na_total{x=\"y\"} 4\n".to_owned());
+        let push = (
+            "worker.push@1".parse().unwrap(),
+            "# HELP a_total A.\n# TYPE a_total counter\na_total{x=\"y\"} 4\n".to_owned(),
+        );
         assert_eq!(
             merge(&[user, push]),
             "# HELP a_total A.\n# TYPE a_total counter\n\

@@ -1,4 +1,5 @@
-//! Access to the rest of the node for routes of operators: client connections and metrics. Business routes use [`crate::node::LiveNode`].
+//! Access to the rest of the node for routes of operators: client connections and metrics. Business routes use
+//! [`crate::node::LiveNode`].
 
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::gateway::v1 as gateway;
@@ -25,7 +26,10 @@ pub struct ProcessTrace {
 #[tonic::async_trait]
 pub trait Monitor: Send + Sync + 'static {
     /// Client connections, one page from each gateway.
-    async fn connections(&self, request: gateway::ConnectionsRequest) -> Result<Vec<gateway::ConnectionsReply>, NodeError>;
+    async fn connections(
+        &self,
+        request: gateway::ConnectionsRequest,
+    ) -> Result<Vec<gateway::ConnectionsReply>, NodeError>;
     /// Reports of user workers about logins, and the workers that do not respond.
     async fn logins(&self, request: worker::LoginsRequest) -> (Vec<worker::LoginsReply>, Vec<InstanceName>);
     /// Closes one connection, through the owner of its user.
@@ -99,7 +103,10 @@ impl LiveMonitor {
 
 #[tonic::async_trait]
 impl Monitor for LiveMonitor {
-    async fn connections(&self, request: gateway::ConnectionsRequest) -> Result<Vec<gateway::ConnectionsReply>, NodeError> {
+    async fn connections(
+        &self,
+        request: gateway::ConnectionsRequest,
+    ) -> Result<Vec<gateway::ConnectionsReply>, NodeError> {
         Ok(self.owners.connections(request).await?)
     }
 

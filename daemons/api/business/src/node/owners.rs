@@ -1,8 +1,8 @@
 //! Control calls to the workers that own a key.
 //!
-//! Each attempt looks up the owner in the node table. If the worker is no longer the owner, or cannot be reached, the call is retried after the
-//! next change of the table (or a short delay) until the deadline. All calls here are idempotent: they overwrite values, and never increment or
-//! append.
+//! Each attempt looks up the owner in the node table. If the worker is no longer the owner, or cannot be reached, the
+//! call is retried after the next change of the table (or a short delay) until the deadline. All calls here are
+//! idempotent: they overwrite values, and never increment or append.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::future::Future;
@@ -16,7 +16,8 @@ use tonic::{Code as GrpcCode, Response, Status};
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{
-    ChannelRef, Code, Command, Events, EventsRequest, LogReply, LogRequest, NodesReply, NodesRequest, StatusReply, StatusRequest,
+    ChannelRef, Code, Command, Events, EventsRequest, LogReply, LogRequest, NodesReply, NodesRequest, StatusReply,
+    StatusRequest,
 };
 use wk_proto::gateway::v1::gateway_admin_client::GatewayAdminClient;
 use wk_proto::gateway::v1::{ConnectionsReply, ConnectionsRequest};
@@ -139,7 +140,8 @@ impl Owners {
         let table = self.table.get();
         let gateways = table.rows_on_all_nodes(Daemon::Gateway).filter(|(_, row)| row.is_dialable());
         let calls = gateways.map(|(address, row)| {
-            let mut gateway = GatewayAdminClient::new(self.channel_at(address, row)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            let mut gateway =
+                GatewayAdminClient::new(self.channel_at(address, row)).max_decoding_message_size(MESSAGE_BYTES_MAX);
             let request = request.clone();
             async move { await_response(row.name, gateway.connections(request)).await }
         });
@@ -233,8 +235,9 @@ impl Owners {
         Ok((instance, self.local_channel(row)))
     }
 
-    /// Reads the connections of all these users. Owners are called in parallel, with at most [`ONLINE_UIDS_MAX`] users in each call. If an owner
-    /// refuses because its users have moved, the new owners are called. Within one call, the owner decides the order.
+    /// Reads the connections of all these users. Owners are called in parallel, with at most [`ONLINE_UIDS_MAX`] users
+    /// in each call. If an owner refuses because its users have moved, the new owners are called. Within one call, the
+    /// owner decides the order.
     ///
     /// # Errors
     /// [`OwnerError`] of an owner that refuses, or when the deadline has passed before every owner has responded.
@@ -243,7 +246,9 @@ impl Owners {
         let mut table = self.table.clone();
         let (mut remaining, mut conns) = (uids, Vec::new());
         loop {
-            let calls = join_all(self.group_by_owner(remaining).into_iter().map(|uids| self.query_online(uids, deadline))).await;
+            let calls =
+                join_all(self.group_by_owner(remaining).into_iter().map(|uids| self.query_online(uids, deadline)))
+                    .await;
             let mut failure = None;
             remaining = Vec::new();
             for (uids, result) in calls {
@@ -268,11 +273,18 @@ impl Owners {
         for uid in uids {
             groups.entry(table.owner(Daemon::Worker(Pool::User), Bucket::for_key(&uid))).or_default().push(uid);
         }
-        groups.into_values().flat_map(|uids| uids.chunks(ONLINE_UIDS_MAX).map(<[String]>::to_vec).collect::<Vec<_>>()).collect()
+        groups
+            .into_values()
+            .flat_map(|uids| uids.chunks(ONLINE_UIDS_MAX).map(<[String]>::to_vec).collect::<Vec<_>>())
+            .collect()
     }
 
     /// Asks the owner of these users once.
-    async fn query_online(&self, uids: Vec<String>, deadline: Instant) -> (Vec<String>, Result<pb::OnlineReply, AttemptError>) {
+    async fn query_online(
+        &self,
+        uids: Vec<String>,
+        deadline: Instant,
+    ) -> (Vec<String>, Result<pb::OnlineReply, AttemptError>) {
         let request = pb::OnlineRequest { uids: uids.clone() };
         let call = |channel| async move { user_client(channel).online(request).await };
         let result = self.attempt(Pool::User, first_bucket(&uids), deadline, call).await;
@@ -299,7 +311,8 @@ impl Owners {
         self.call(Pool::Channel, Bucket::for_key(routing_id), call).await.map(drop)
     }
 
-    /// Reads the current state of streams in one channel. If the response reaches its size limit, it has only the first streams.
+    /// Reads the current state of streams in one channel. If the response reaches its size limit, it has only the first
+    /// streams.
     pub async fn events(&self, channel_id: &str, request: EventsRequest) -> Result<Vec<Events>, OwnerError> {
         let call = |channel| {
             let request = request.clone();
@@ -313,7 +326,9 @@ impl Owners {
     /// # Errors
     /// [`OwnerError`] when one of them has not responded in time.
     pub async fn reload_system_uids(&self) -> Result<(), OwnerError> {
-        let call = |channel| async { channel_client(channel).reload_system_uids(pb::ReloadSystemUidsRequest {}).await.map(drop) };
+        let call = |channel| async {
+            channel_client(channel).reload_system_uids(pb::ReloadSystemUidsRequest {}).await.map(drop)
+        };
         self.broadcast(Pool::Channel, call).await
     }
 
@@ -322,11 +337,18 @@ impl Owners {
     /// # Errors
     /// [`OwnerError`] when one of them has not responded in time.
     pub async fn invalidate_caches(&self) -> Result<(), OwnerError> {
-        self.broadcast(Pool::User, |channel| async { user_client(channel).forget(pb::ForgetRequest {}).await.map(drop) }).await?;
-        self.broadcast(Pool::Channel, |channel| async { channel_client(channel).forget(pb::ForgetRequest {}).await.map(drop) }).await
+        self.broadcast(Pool::User, |channel| async {
+            user_client(channel).forget(pb::ForgetRequest {}).await.map(drop)
+        })
+        .await?;
+        self.broadcast(Pool::Channel, |channel| async {
+            channel_client(channel).forget(pb::ForgetRequest {}).await.map(drop)
+        })
+        .await
     }
 
-    /// Calls every worker of a pool. Workers that start in the meantime need no call, because they have not read old data.
+    /// Calls every worker of a pool. Workers that start in the meantime need no call, because they have not read old
+    /// data.
     async fn broadcast<F>(&self, pool: Pool, call: impl Fn(Channel) -> F) -> Result<(), OwnerError>
     where
         F: Future<Output = Result<(), Status>>,
@@ -368,13 +390,21 @@ impl Owners {
             match self.attempt(pool, bucket, deadline, &call).await {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Refused(err)) => return Err(err),
-                Err(AttemptError::Retryable(detail)) => self.wait_before_retry(&mut table, deadline, bucket, detail).await?,
+                Err(AttemptError::Retryable(detail)) => {
+                    self.wait_before_retry(&mut table, deadline, bucket, detail).await?
+                }
             }
         }
     }
 
     /// Calls the owner of `bucket` once.
-    async fn attempt<T, F>(&self, pool: Pool, bucket: Bucket, deadline: Instant, call: impl FnOnce(Channel) -> F) -> Result<T, AttemptError>
+    async fn attempt<T, F>(
+        &self,
+        pool: Pool,
+        bucket: Bucket,
+        deadline: Instant,
+        call: impl FnOnce(Channel) -> F,
+    ) -> Result<T, AttemptError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
@@ -383,14 +413,24 @@ impl Owners {
         };
         match timeout_at(deadline, call(owner.channel)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) if should_retry(&status) => Err(AttemptError::Retryable(format!("{}: {}", owner.name, status.message()))),
-            Ok(Err(status)) => Err(AttemptError::Refused(OwnerError::Refused { instance: owner.name, status: Box::new(status) })),
+            Ok(Err(status)) if should_retry(&status) => {
+                Err(AttemptError::Retryable(format!("{}: {}", owner.name, status.message())))
+            }
+            Ok(Err(status)) => {
+                Err(AttemptError::Refused(OwnerError::Refused { instance: owner.name, status: Box::new(status) }))
+            }
             Err(_) => Err(AttemptError::Retryable(format!("{}: no answer in time", owner.name))),
         }
     }
 
     /// Waits for the next change of the table, or for a short delay. Fails when there is no time for another attempt.
-    async fn wait_before_retry(&self, table: &mut TableWatch, deadline: Instant, bucket: Bucket, detail: String) -> Result<(), OwnerError> {
+    async fn wait_before_retry(
+        &self,
+        table: &mut TableWatch,
+        deadline: Instant,
+        bucket: Bucket,
+        detail: String,
+    ) -> Result<(), OwnerError> {
         if Instant::now() + OWNER_RETRY_DELAY >= deadline {
             return Err(OwnerError::Unreachable { bucket: bucket.index(), detail });
         }
@@ -428,7 +468,10 @@ impl Owners {
 }
 
 /// Waits for the response of an instance, at most for [`OWNER_DEADLINE`].
-async fn await_response<T>(instance: InstanceName, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, OwnerError> {
+async fn await_response<T>(
+    instance: InstanceName,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, OwnerError> {
     let no_response = |detail| OwnerError::NoResponse { instance, detail };
     match timeout(OWNER_DEADLINE, call).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
@@ -450,11 +493,15 @@ fn should_retry(status: &Status) -> bool {
 }
 
 fn user_client(channel: Channel) -> UserAdminClient<Channel> {
-    UserAdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+    UserAdminClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 fn channel_client(channel: Channel) -> ChannelAdminClient<Channel> {
-    ChannelAdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX)
+    ChannelAdminClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 #[cfg(test)]

@@ -64,8 +64,9 @@ impl PendingEvents {
 
     /// Delivers a response. Responses for an earlier incarnation, or for a request that has given up, are dropped.
     pub fn complete(&self, reply: &EventDone<'_>) {
-        let waiter =
-            (reply.api_incarnation == self.incarnation).then(|| self.waiters.lock().by_number.remove(&reply.event_number)).flatten();
+        let waiter = (reply.api_incarnation == self.incarnation)
+            .then(|| self.waiters.lock().by_number.remove(&reply.event_number))
+            .flatten();
         if let Some(waiter) = waiter {
             let outcome = EventOutcome {
                 refusal: reply.refusal,
@@ -90,8 +91,8 @@ impl PendingEvents {
         let bucket = ChannelKey::new(event.channel_id, event.channel_type).bucket();
         let (tx, rx) = oneshot::channel();
         let (guard, ticket) = {
-            // Assign the number and push the event under one lock, so that events are sent in the order of their numbers. The owner treats an event
-            // as a duplicate if its number is not above the last stored number.
+            // Assign the number and push the event under one lock, so that events are sent in the order of their
+            // numbers. The owner treats an event as a duplicate if its number is not above the last stored number.
             let mut waiters = self.waiters.lock();
             waiters.last_number += 1;
             event.event_number = waiters.last_number;
@@ -106,8 +107,8 @@ impl PendingEvents {
         match outcome {
             Ok(Ok(outcome)) => Ok(outcome),
             _ => {
-                // The backend is told that the event has failed. So remove the event from the link, or a later owner would still get it. An owner
-                // that already has the event drops it after its deadline.
+                // The backend is told that the event has failed. So remove the event from the link, or a later owner
+                // would still get it. An owner that already has the event drops it after its deadline.
                 if let Some(ticket) = ticket {
                     links.settle(ticket);
                 }

@@ -42,7 +42,8 @@ pub struct AckWaiter {
 }
 
 impl AckWaiter {
-    /// Waits for the response. `None`: there will be none, because the message was lost on the link, or the worker has reported a failure.
+    /// Waits for the response. `None`: there will be none, because the message was lost on the link, or the worker has
+    /// reported a failure.
     pub async fn wait(mut self, settled: oneshot::Receiver<()>) -> Option<ApiSendack> {
         // Cancel-safe: both branches only wait.
         tokio::select! {

@@ -9,14 +9,15 @@ use wk_proto::cluster::v1 as pb;
 use crate::limits::RUNNING_STREAMS_DEADLINE;
 use crate::node::owners::Owners;
 
-/// Reads the current state of these streams, in the same order. A result has no `keys` if the owner has nothing newer, or did not respond in time. The
-/// caller then uses the stored state, which is at most one second old.
+/// Reads the current state of these streams, in the same order. A result has no `keys` if the owner has nothing newer,
+/// or did not respond in time. The caller then uses the stored state, which is at most one second old.
 pub async fn fetch_running_events(owners: &Owners, request: pb::EventsRequest) -> Vec<pb::Events> {
     let pb::EventsRequest { of: streams, values_max, public } = request;
     let mut results = vec![pb::Events::default(); streams.len()];
     let mut channels: BTreeMap<String, (Vec<usize>, Vec<pb::EventsOf>)> = BTreeMap::new();
     for (index, stream) in streams.into_iter().enumerate() {
-        let (indexes, refs) = channels.entry(stream.channel.as_ref().map_or_else(String::new, |channel| channel.id.clone())).or_default();
+        let (indexes, refs) =
+            channels.entry(stream.channel.as_ref().map_or_else(String::new, |channel| channel.id.clone())).or_default();
         indexes.push(index);
         refs.push(stream);
     }

@@ -1,5 +1,5 @@
-//! `wk.api.v1.Access` (`proto/wk/api/v1/api.proto`): the service behind `wkctl manager password`. It runs on the link socket, which only root and the
-//! node's user can open.
+//! `wk.api.v1.Access` (`proto/wk/api/v1/api.proto`): the service behind `wkctl manager password`. It runs on the link
+//! socket, which only root and the node's user can open.
 
 use std::sync::Arc;
 
@@ -26,12 +26,19 @@ impl AccessService {
 
 #[tonic::async_trait]
 impl access_server::Access for AccessService {
-    async fn set_password(&self, request: Request<pb::SetPasswordRequest>) -> Result<Response<pb::SetPasswordReply>, Status> {
+    async fn set_password(
+        &self,
+        request: Request<pb::SetPasswordRequest>,
+    ) -> Result<Response<pb::SetPasswordReply>, Status> {
         if !self.0.admin_password.is_empty() {
-            return Err(Status::failed_precondition("manager.password in the configuration is the password of admin: change it there"));
+            return Err(Status::failed_precondition(
+                "manager.password in the configuration is the password of admin: change it there",
+            ));
         }
         if self.0.users.iter().any(|user| &*user.name == ADMIN) {
-            return Err(Status::failed_precondition("auth.users in the configuration has an admin: change the password there"));
+            return Err(Status::failed_precondition(
+                "auth.users in the configuration has an admin: change the password there",
+            ));
         }
         let requested = request.into_inner().password;
         if requested.len() > PASSWORD_BYTES_MAX || requested.contains(char::is_control) {
@@ -64,7 +71,8 @@ mod tests {
     #[tokio::test]
     async fn set_password_generates_or_stores_and_ends_sessions() {
         let data_dir = tempfile::tempdir().unwrap();
-        let mut config = wk_config::Config { data_dir: data_dir.path().display().to_string(), ..wk_config::Config::default() };
+        let mut config =
+            wk_config::Config { data_dir: data_dir.path().display().to_string(), ..wk_config::Config::default() };
         let auth = Arc::new(Authenticator::open(&config, |_| String::new()));
         let address = std::net::IpAddr::from([127, 0, 0, 1]);
         let generated = call_set_password(&auth, "").await.unwrap();

@@ -11,7 +11,8 @@ use crate::limits::{KNOWN_ADDRESSES_MAX, SIGN_INS_PER_ADDRESS_MAX, SIGN_INS_PER_
 pub struct Origin {
     /// Address of the client.
     pub address: IpAddr,
-    /// A browser in which this operator has signed in before. Failed attempts of other people from the same address do not block this browser.
+    /// A browser in which this operator has signed in before. Failed attempts of other people from the same address do
+    /// not block this browser.
     pub browser: Option<u64>,
 }
 
@@ -33,7 +34,9 @@ impl Source {
     fn from_origin(origin: Origin) -> Self {
         match (origin.browser, origin.address.to_canonical()) {
             (Some(browser), _) => Self::Browser(browser),
-            (None, IpAddr::V6(address)) => Self::Address(Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 80)).into()),
+            (None, IpAddr::V6(address)) => {
+                Self::Address(Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 80)).into())
+            }
             (None, address) => Self::Address(address),
         }
     }
@@ -43,7 +46,8 @@ impl Source {
 #[derive(Debug, Default)]
 pub(super) struct SignInLimiter {
     failed: VecDeque<(Instant, Source)>,
-    /// Addresses from which somebody has signed in, oldest first. The limit of the node does not apply to them, nor to known browsers.
+    /// Addresses from which somebody has signed in, oldest first. The limit of the node does not apply to them, nor to
+    /// known browsers.
     known_addresses: VecDeque<Source>,
 }
 
@@ -57,11 +61,13 @@ impl SignInLimiter {
         let is_known = |source: &Source| matches!(source, Source::Browser(_)) || self.known_addresses.contains(source);
         // Returns the time of the attempt that must expire before the limit allows a new one.
         let blocking_attempt = |matches: &dyn Fn(&Source) -> bool, max: usize| {
-            let counted: Vec<Instant> = self.failed.iter().filter(|(_, source)| matches(source)).map(|(time, _)| *time).collect();
+            let counted: Vec<Instant> =
+                self.failed.iter().filter(|(_, source)| matches(source)).map(|(time, _)| *time).collect();
             counted.len().checked_sub(max).and_then(|excess| counted.get(excess).copied())
         };
         let address_block = blocking_attempt(&|other| *other == source, SIGN_INS_PER_ADDRESS_MAX);
-        let node_block = if is_known(&source) { None } else { blocking_attempt(&|other| !is_known(other), SIGN_INS_PER_NODE_MAX) };
+        let node_block =
+            if is_known(&source) { None } else { blocking_attempt(&|other| !is_known(other), SIGN_INS_PER_NODE_MAX) };
         if let Some(oldest) = address_block.max(node_block) {
             return Err(SIGN_INS_WINDOW - now.duration_since(oldest));
         }
@@ -99,7 +105,11 @@ mod tests {
         assert_eq!(limiter.try_attempt(after(20), origin("10.0.0.1")), Err(Duration::from_secs(40)));
         assert_eq!(limiter.try_attempt(after(20), origin("10.0.0.2")), Ok(()), "others go on");
         let browser = Origin { browser: Some(1), ..origin("10.0.0.1") };
-        assert_eq!(limiter.try_attempt(after(20), browser), Ok(()), "at the same address too, where they have signed in before");
+        assert_eq!(
+            limiter.try_attempt(after(20), browser),
+            Ok(()),
+            "at the same address too, where they have signed in before"
+        );
         assert_eq!(limiter.try_attempt(after(60), origin("10.0.0.1")), Ok(()), "one attempt has become old");
         limiter.record_success(origin("10.0.0.1"));
         assert_eq!(limiter.try_attempt(after(61), origin("10.0.0.1")), Ok(()));

@@ -5,7 +5,8 @@ use super::stored_operators::{self, OperatorError};
 use super::{ADMIN, Account, Authenticator, Rights};
 use crate::audit_log::BACKEND;
 
-/// Allowed length of a password. The minimum makes guessing hopeless at [`crate::limits::SIGN_INS_PER_NODE_MAX`] attempts a minute. Unit: bytes.
+/// Allowed length of a password. The minimum makes guessing hopeless at [`crate::limits::SIGN_INS_PER_NODE_MAX`]
+/// attempts a minute. Unit: bytes.
 pub const PASSWORD_BYTES: std::ops::RangeInclusive<usize> = 8..=1000;
 
 /// Maximum length of a name. Unit: characters.
@@ -36,7 +37,10 @@ const RESERVED_NAMES: [&str; 2] = [BACKEND, "wkctl"];
 /// Returns whether a name is allowed. Names must be easy to distinguish, and valid in the configuration.
 pub fn is_valid_name(name: &str) -> bool {
     let is_allowed = |ch: char| ch.is_alphanumeric() || "._-@".contains(ch);
-    !RESERVED_NAMES.contains(&name) && !name.is_empty() && name.chars().count() <= NAME_CHARS_MAX && name.chars().all(is_allowed)
+    !RESERVED_NAMES.contains(&name)
+        && !name.is_empty()
+        && name.chars().count() <= NAME_CHARS_MAX
+        && name.chars().all(is_allowed)
 }
 
 /// Returns whether a password is allowed.
@@ -52,33 +56,51 @@ impl Authenticator {
             rights: user.rights.clone(),
             origin: AccountOrigin::Configured,
         });
-        let origin = if self.admin_password.is_empty() { AccountOrigin::InitialAdmin } else { AccountOrigin::Configured };
+        let origin =
+            if self.admin_password.is_empty() { AccountOrigin::InitialAdmin } else { AccountOrigin::Configured };
         let admin = self.has_admin().then(|| OperatorInfo { name: ADMIN.to_owned(), rights: Rights::all(), origin });
         let mut all: Vec<OperatorInfo> = admin.into_iter().chain(configured).collect();
         for stored in self.stored.all() {
             // An operator of the configuration may have taken the name since.
             if !all.iter().any(|info| info.name == stored.name) {
-                all.push(OperatorInfo { rights: stored.rights(), name: stored.name, origin: AccountOrigin::CreatedBy(stored.created_by) });
+                all.push(OperatorInfo {
+                    rights: stored.rights(),
+                    name: stored.name,
+                    origin: AccountOrigin::CreatedBy(stored.created_by),
+                });
             }
         }
         all
     }
 
-    /// Creates an operator. Call this and the next two functions on a blocking thread, because hashing a password takes time.
-    pub fn create_operator(&self, name: &str, password: &str, rights: &Rights, created_by: &str) -> Result<(), OperatorError> {
+    /// Creates an operator. Call this and the next two functions on a blocking thread, because hashing a password takes
+    /// time.
+    pub fn create_operator(
+        &self,
+        name: &str,
+        password: &str,
+        rights: &Rights,
+        created_by: &str,
+    ) -> Result<(), OperatorError> {
         if self.users.iter().any(|user| &*user.name == name) || name == ADMIN {
             return Err(OperatorError::NameTaken);
         }
         self.stored.modify(|operators| stored_operators::add(operators, name, password, rights, created_by))
     }
 
-    /// Changes the rights of an operator who was created in the pages. Also changes the password, unless `password` is empty. Existing sessions end.
+    /// Changes the rights of an operator who was created in the pages. Also changes the password, unless `password` is
+    /// empty. Existing sessions end.
     pub fn update_operator(&self, name: &str, password: &str, rights: &Rights) -> Result<(), OperatorError> {
         self.stored.modify(|operators| {
             if !rights.can_write(RESOURCE_OPERATORS) && !self.has_other_manager(operators, name) {
                 return Err(OperatorError::LastManager);
             }
-            stored_operators::update(operators, name, Some(password).filter(|password| !password.is_empty()), Some(rights))
+            stored_operators::update(
+                operators,
+                name,
+                Some(password).filter(|password| !password.is_empty()),
+                Some(rights),
+            )
         })
     }
 
@@ -95,7 +117,9 @@ impl Authenticator {
     /// Changes the password of an operator, unless it comes from the configuration.
     pub fn set_password(&self, name: &str, password: &str) -> Result<(), OperatorError> {
         match self.account(name) {
-            Some(Account::Stored(_)) => self.stored.modify(|operators| stored_operators::update(operators, name, Some(password), None)),
+            Some(Account::Stored(_)) => {
+                self.stored.modify(|operators| stored_operators::update(operators, name, Some(password), None))
+            }
             Some(Account::Admin) if self.admin_password.is_empty() => Ok(self.password_file.set(password)?),
             _ => Err(OperatorError::NotFound),
         }
@@ -121,22 +145,30 @@ mod tests {
     const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
     fn open(data_dir: &std::path::Path, users: &[&str]) -> Authenticator {
-        let auth = wk_config::Auth { users: users.iter().map(|user| Secret::new(*user)).collect(), ..Default::default() };
-        Authenticator::open(&Config { data_dir: data_dir.display().to_string(), auth, ..Config::default() }, |_| String::new())
+        let auth =
+            wk_config::Auth { users: users.iter().map(|user| Secret::new(*user)).collect(), ..Default::default() };
+        Authenticator::open(&Config { data_dir: data_dir.display().to_string(), auth, ..Config::default() }, |_| {
+            String::new()
+        })
     }
 
     #[tokio::test]
     async fn operator_change_ends_sessions_in_every_process() {
         let data_dir = tempfile::tempdir().unwrap();
         let (local, other) = (open(data_dir.path(), &["ann:pwd:*"]), open(data_dir.path(), &["ann:pwd:*"]));
-        local.create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_USERS], true), "ann").unwrap();
+        local
+            .create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_USERS], true), "ann")
+            .unwrap();
         let session = || async {
             let ben = other.sign_in(LOCALHOST, "ben", "password of ben").await.unwrap();
             (other.issue_session(&ben), other.issue_token(&ben).0)
         };
         let ann = local.issue_session(&local.sign_in(LOCALHOST, "ann", "pwd").await.unwrap());
         let (first, token) = session().await;
-        assert!(other.verify_session(&first).unwrap().rights.can_write(RESOURCE_USERS) && other.verify_token(&token).is_ok());
+        assert!(
+            other.verify_session(&first).unwrap().rights.can_write(RESOURCE_USERS)
+                && other.verify_token(&token).is_ok()
+        );
         local.update_operator("ben", "", &Rights::with_write_access(&[RESOURCE_NODE], true)).unwrap();
         assert!(other.verify_session(&first).is_none() && other.verify_token(&token).is_err());
         let (second, token) = session().await;
@@ -147,7 +179,9 @@ mod tests {
                 && other.verify_token(&token).is_err()
                 && other.sign_in(LOCALHOST, "ben", "password of ben").await.is_err()
         );
-        local.create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_NODE], true), "ann").unwrap();
+        local
+            .create_operator("ben", "password of ben", &Rights::with_write_access(&[RESOURCE_NODE], true), "ann")
+            .unwrap();
         assert!(other.verify_session(&second).is_none(), "another one of the same name");
         assert!(local.verify_session(&ann).is_some());
     }
@@ -157,7 +191,13 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         let auth = open(data_dir.path(), &["ann:pwd:*", "guest:guest:[*:r]"]);
         for taken in ["ann", "guest", ADMIN] {
-            assert!(matches!(auth.create_operator(taken, "another one", &Rights::all(), "ann"), Err(OperatorError::NameTaken)), "{taken}");
+            assert!(
+                matches!(
+                    auth.create_operator(taken, "another one", &Rights::all(), "ann"),
+                    Err(OperatorError::NameTaken)
+                ),
+                "{taken}"
+            );
             assert!(matches!(auth.remove_operator(taken), Err(OperatorError::NotFound)));
         }
         assert!(matches!(auth.set_password("ann", "another one"), Err(OperatorError::NotFound)));
@@ -167,7 +207,8 @@ mod tests {
         assert_eq!(reconfigured.sign_in(LOCALHOST, "ben", "of the file").await.unwrap().rights.to_string(), "*:r");
         assert_eq!(reconfigured.list_operators().len(), 1);
         assert!(
-            is_valid_name("李雷@b-c.d_1") && !["", "a:b", "a b", "a\u{202E}b", "backend", &"x".repeat(51)].into_iter().any(is_valid_name)
+            is_valid_name("李雷@b-c.d_1")
+                && !["", "a:b", "a b", "a\u{202E}b", "backend", &"x".repeat(51)].into_iter().any(is_valid_name)
         );
     }
 
@@ -175,8 +216,10 @@ mod tests {
     fn last_manager_of_operators_cannot_be_removed() {
         let data_dir = tempfile::tempdir().unwrap();
         let auth = open(data_dir.path(), &["guest:guest:[*:r]"]);
-        let (manager_rights, user_rights) =
-            (Rights::with_write_access(&[RESOURCE_OPERATORS], true), Rights::with_write_access(&[RESOURCE_USERS], true));
+        let (manager_rights, user_rights) = (
+            Rights::with_write_access(&[RESOURCE_OPERATORS], true),
+            Rights::with_write_access(&[RESOURCE_USERS], true),
+        );
         auth.create_operator("ben", "password", &manager_rights, "guest").unwrap();
         auth.create_operator("eve", "password", &user_rights, "guest").unwrap();
         assert!(

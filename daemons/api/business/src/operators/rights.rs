@@ -16,10 +16,13 @@ impl Rights {
         Self(resources.iter().map(|resource| ((*resource).to_owned(), actions.to_owned())).collect())
     }
 
-    /// Returns the rights of a backend. COMPAT: on the business port, the manager token does not identify an operator, so it gives no rights to
-    /// plugins.
+    /// Returns the rights of a backend. COMPAT: on the business port, the manager token does not identify an operator,
+    /// so it gives no rights to plugins.
     pub fn for_backend() -> Self {
-        Self::for_resources(&["slotMigrate", "slotElection", "clusterchannelMigrate", "clusterchannelStart", "clusterchannelStop"], "*")
+        Self::for_resources(
+            &["slotMigrate", "slotElection", "clusterchannelMigrate", "clusterchannelStart", "clusterchannelStop"],
+            "*",
+        )
     }
 
     /// Parses the third part of an entry in `auth.users`: `*` or `[resource:actions,…]`.
@@ -34,7 +37,9 @@ impl Rights {
 
     /// Returns whether this resource may be changed. The right [`RESOURCE_USERS`] includes the resource `*`.
     pub fn can_write(&self, resource: &str) -> bool {
-        let has = |name: &str| self.0.iter().any(|(entry_resource, actions)| entry_resource == name && actions.contains(['*', 'w']));
+        let has = |name: &str| {
+            self.0.iter().any(|(entry_resource, actions)| entry_resource == name && actions.contains(['*', 'w']))
+        };
         has("*")
             || has(resource)
             || match resource {
@@ -48,7 +53,10 @@ impl Rights {
 
     /// Returns whether the operator has only read access.
     pub fn is_read_only(&self) -> bool {
-        !self.0.iter().any(|(resource, actions)| !resource.eq_ignore_ascii_case(RESOURCE_TEXTS) && actions.contains(['*', 'w']))
+        !self
+            .0
+            .iter()
+            .any(|(resource, actions)| !resource.eq_ignore_ascii_case(RESOURCE_TEXTS) && actions.contains(['*', 'w']))
     }
 
     /// Returns write access for these resources, such as [`RESOURCE_NODE`], and read access to everything.
@@ -73,14 +81,20 @@ pub const RESOURCE_INSTALL: &str = "pluginInstall";
 const RESOURCE_TEXTS: &str = "texts";
 
 impl Rights {
-    /// Returns whether the texts of messages may be read. This is allowed unless an entry for `texts` forbids it, which has priority over `*`.
+    /// Returns whether the texts of messages may be read. This is allowed unless an entry for `texts` forbids it, which
+    /// has priority over `*`.
     pub fn can_read_texts(&self) -> bool {
-        let allows = |actions: &str| actions.contains(['*', 'r']) && actions.chars().all(|action| "*rw".contains(action));
-        self.0.iter().filter(|(resource, _)| resource.eq_ignore_ascii_case(RESOURCE_TEXTS)).all(|(_, actions)| allows(actions))
+        let allows =
+            |actions: &str| actions.contains(['*', 'r']) && actions.chars().all(|action| "*rw".contains(action));
+        self.0
+            .iter()
+            .filter(|(resource, _)| resource.eq_ignore_ascii_case(RESOURCE_TEXTS))
+            .all(|(_, actions)| allows(actions))
     }
 }
 
-/// Returns whether responses of this route of the manager port may contain texts of messages. Pages of plugins may contain anything.
+/// Returns whether responses of this route of the manager port may contain texts of messages. Pages of plugins may
+/// contain anything.
 pub fn may_expose_texts(path: &str) -> bool {
     matches!(path, "/cluster/messages" | "/cluster/message/eventsync" | "/plugin/log") || path.starts_with("/plugins/")
 }
@@ -116,8 +130,8 @@ pub fn written_resource(method: &Method, path: &str) -> Option<&'static str> {
     }
 }
 
-/// Like [`written_resource`], for the manager port, where read-only operators can sign in. Every route needs a right unless it is known to be read-only, so
-/// new routes are protected by default.
+/// Like [`written_resource`], for the manager port, where read-only operators can sign in. Every route needs a right
+/// unless it is known to be read-only, so new routes are protected by default.
 pub fn written_manager_resource(method: &Method, path: &str) -> Option<&'static str> {
     match path {
         _ if matches!(*method, Method::GET | Method::HEAD) => None,
@@ -135,11 +149,17 @@ mod tests {
 
     #[test]
     fn parses_and_formats_rights_like_the_original() {
-        for (text, formatted) in [("*", "*:*"), ("[*:r]", "*:r"), ("[slotMigrate:rw, slotElection:r]", "slotMigrate:rw,slotElection:r")] {
+        for (text, formatted) in
+            [("*", "*:*"), ("[*:r]", "*:r"), ("[slotMigrate:rw, slotElection:r]", "slotMigrate:rw,slotElection:r")]
+        {
             assert_eq!(Rights::parse(text).to_string(), formatted);
         }
         let partial = Rights::parse("[slotMigrate:rw,slotElection:r]");
-        assert!(partial.can_write("slotMigrate") && !partial.can_write("slotElection") && !partial.can_write("pluginUninstall"));
+        assert!(
+            partial.can_write("slotMigrate")
+                && !partial.can_write("slotElection")
+                && !partial.can_write("pluginUninstall")
+        );
         assert!(Rights::all().can_write("anything") && !Rights::parse("[*:r]").can_write("anything"));
     }
 
@@ -154,9 +174,18 @@ mod tests {
         assert!(!can_install("[*:r,node:rw,people:rw,pluginUninstall:rw]"));
         assert_eq!(writable(&Rights::parse("*")), [true; 6], "operators of the configuration go on");
         assert_eq!(writable(&Rights::parse("[*:r]")), [false; 6]);
-        assert_eq!(writable(&Rights::with_write_access(&[RESOURCE_NODE], true)), [true, true, true, false, false, false]);
-        assert_eq!(writable(&Rights::with_write_access(&[RESOURCE_USERS], true)), [false, false, false, true, false, true]);
-        assert_eq!(writable(&Rights::with_write_access(&[RESOURCE_NODE, RESOURCE_USERS], true)), [true, true, true, true, false, true]);
+        assert_eq!(
+            writable(&Rights::with_write_access(&[RESOURCE_NODE], true)),
+            [true, true, true, false, false, false]
+        );
+        assert_eq!(
+            writable(&Rights::with_write_access(&[RESOURCE_USERS], true)),
+            [false, false, false, true, false, true]
+        );
+        assert_eq!(
+            writable(&Rights::with_write_access(&[RESOURCE_NODE, RESOURCE_USERS], true)),
+            [true, true, true, true, false, true]
+        );
         let operator_admin = Rights::with_write_access(&[RESOURCE_OPERATORS], false);
         assert!(
             operator_admin.can_write(RESOURCE_OPERATORS)
@@ -187,7 +216,10 @@ mod tests {
         let resource_for = |path| written_resource(&Method::POST, path);
         assert_eq!(resource_for("/cluster/slots/1/election"), Some("slotElection"));
         assert_eq!(resource_for("/pluginconfig/wk.x"), Some("pluginConfigUpdate"));
-        assert_eq!((resource_for("/plugin/install"), resource_for("/plugin/restart")), (Some(RESOURCE_INSTALL), Some("pluginUninstall")));
+        assert_eq!(
+            (resource_for("/plugin/install"), resource_for("/plugin/restart")),
+            (Some(RESOURCE_INSTALL), Some("pluginUninstall"))
+        );
         assert_eq!((resource_for("/conn/kick"), written_resource(&Method::GET, "/plugin/bind")), (None, None));
         let manager_resource_for = |path| written_manager_resource(&Method::POST, path);
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Operators that were created in the manager's pages. They are stored in `<data>/api/operators`. The file is read for every check, so that a change
-//! applies at once in every process.
+//! Operators that were created in the manager's pages. They are stored in `<data>/api/operators`. The file is read for
+//! every check, so that a change applies at once in every process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -83,7 +83,8 @@ impl OperatorStore {
     /// Returns all operators, sorted by name. Empty if the file cannot be read.
     pub fn all(&self) -> Vec<StoredOperator> {
         self.read().unwrap_or_else(|err| {
-            tracing::warn!(%err, file = %self.path.display(), "cannot read the operators that were created in the pages");
+            tracing::warn!(%err, file = %self.path.display(),
+                "cannot read the operators that were created in the pages");
             Vec::new()
         })
     }
@@ -95,11 +96,18 @@ impl OperatorStore {
             Err(err) => return Err(err),
         };
         let file: OperatorsFile = serde_json::from_slice(&text)?;
-        if file.version == VERSION { Ok(file.operators) } else { Err(io::Error::other("the file is of a later release")) }
+        if file.version == VERSION {
+            Ok(file.operators)
+        } else {
+            Err(io::Error::other("the file is of a later release"))
+        }
     }
 
     /// Changes the list. After an error the list stays as it was.
-    pub(super) fn modify<T>(&self, change: impl FnOnce(&mut Vec<StoredOperator>) -> Result<T, OperatorError>) -> Result<T, OperatorError> {
+    pub(super) fn modify<T>(
+        &self,
+        change: impl FnOnce(&mut Vec<StoredOperator>) -> Result<T, OperatorError>,
+    ) -> Result<T, OperatorError> {
         let _guard = self.write_lock.lock();
         let mut operators = self.read()?;
         let output = change(&mut operators)?;
@@ -164,13 +172,18 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         let store = OperatorStore::open(data_dir.path());
         store.modify(|all| add(all, "ben", "a password", &Rights::all(), "ann")).unwrap();
-        assert!(matches!(store.modify(|all| add(all, "ben", "x", &Rights::all(), "ann")), Err(OperatorError::NameTaken)));
+        assert!(matches!(
+            store.modify(|all| add(all, "ben", "x", &Rights::all(), "ann")),
+            Err(OperatorError::NameTaken)
+        ));
         assert!(matches!(store.modify(|all| remove(all, "zoe")), Err(OperatorError::NotFound)));
         let all = OperatorStore::open(data_dir.path()).all();
         assert_eq!((all.len(), all[0].name.as_str(), all[0].created_by.as_str()), (1, "ben", "ann"));
         for unreadable in ["{", r#"{"version":2,"operators":[]}"#] {
             std::fs::write(data_dir.path().join("api/operators"), unreadable).unwrap();
-            assert!(store.all().is_empty() && matches!(store.modify(|all| remove(all, "ben")), Err(OperatorError::Io(_))));
+            assert!(
+                store.all().is_empty() && matches!(store.modify(|all| remove(all, "ben")), Err(OperatorError::Io(_)))
+            );
             assert_eq!(std::fs::read_to_string(data_dir.path().join("api/operators")).unwrap(), unreadable);
         }
     }
@@ -180,8 +193,12 @@ mod tests {
     fn reads_file_format_version_1() {
         let data_dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(data_dir.path().join("api")).unwrap();
-        std::fs::write(data_dir.path().join("api/operators"), include_str!("../../testdata/operators/v1.json")).unwrap();
+        std::fs::write(data_dir.path().join("api/operators"), include_str!("../../testdata/operators/v1.json"))
+            .unwrap();
         let all = OperatorStore::open(data_dir.path()).all();
-        assert!(wk_node::password::verify(&all[0].hash, "password") && all[0].rights().to_string() == "*:r,people:rw,texts:none");
+        assert!(
+            wk_node::password::verify(&all[0].hash, "password")
+                && all[0].rights().to_string() == "*:r,people:rw,texts:none"
+        );
     }
 }

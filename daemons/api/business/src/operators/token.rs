@@ -27,7 +27,8 @@ pub(super) struct Claims {
 
 /// Returns the claims of a valid token. `now_s`: seconds since 1970.
 pub(super) fn verify(key: &Key, token: &str, now_s: u64) -> Result<Claims, TokenError> {
-    wk_token::verify::<Claims>(key, token).and_then(|claims| if claims.exp > now_s { Ok(claims) } else { Err(TokenError::Invalid) })
+    wk_token::verify::<Claims>(key, token)
+        .and_then(|claims| if claims.exp > now_s { Ok(claims) } else { Err(TokenError::Invalid) })
 }
 
 #[cfg(test)]

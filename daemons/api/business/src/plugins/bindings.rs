@@ -1,5 +1,5 @@
-//! A *binding* lets a plugin answer the messages that are sent to a user. A user may have several plugins, and a plugin may have many users. Neither
-//! the user nor the plugin has to exist.
+//! A *binding* lets a plugin answer the messages that are sent to a user. A user may have several plugins, and a plugin
+//! may have many users. Neither the user nor the plugin has to exist.
 
 use std::cmp::Reverse;
 
@@ -26,14 +26,19 @@ pub async fn set_binding(node: &dyn Node, request: UserPlugin, add: bool) -> Res
 
 /// `POST /user/update_plugin_no`. COMPAT: a request without a user or plugin succeeds and changes nothing.
 pub async fn update(node: &dyn Node, request: UserPlugin) -> Result<Status, ApiError> {
-    if request.plugin_no.is_empty() || request.uid.is_empty() { Ok(Status::OK) } else { set_binding(node, request, true).await }
+    if request.plugin_no.is_empty() || request.uid.is_empty() {
+        Ok(Status::OK)
+    } else {
+        set_binding(node, request, true).await
+    }
 }
 
 /// The plugins of a user.
 pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>, NodeError> {
     let (mut found, mut after) = (Vec::new(), Binding::member_prefix(uid));
     loop {
-        let request = pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
+        let request =
+            pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
         let page = node.scan(request).await?;
         let bindings = page.members.iter().filter_map(|member| Binding::parse(&member.uid));
         let count_before = found.len();
@@ -49,12 +54,14 @@ pub(crate) async fn for_user(node: &dyn Node, uid: &str) -> Result<Vec<Binding>,
 pub async fn list(node: &dyn Node, uid: &str, plugin_no: &str) -> Result<Vec<BoundUser>, ApiError> {
     let (mut found, mut after) = (Vec::new(), if uid.is_empty() { String::new() } else { Binding::member_prefix(uid) });
     loop {
-        let request = pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
+        let request =
+            pb::ScanRequest { list: Some(Binding::list_key()), after: after.clone(), limit: SCAN_PAGE_MEMBERS };
         let page = node.scan(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
         let Some(last) = page.members.last().map(|member| member.uid.clone()) else { break };
         let bindings = page.members.into_iter().filter_map(|member| Some((Binding::parse(&member.uid)?, member)));
-        let matching = bindings
-            .filter(|(binding, _)| (uid.is_empty() || binding.uid == uid) && (plugin_no.is_empty() || binding.plugin_no == plugin_no));
+        let matching = bindings.filter(|(binding, _)| {
+            (uid.is_empty() || binding.uid == uid) && (plugin_no.is_empty() || binding.plugin_no == plugin_no)
+        });
         found.extend(matching.map(|(binding, member)| BoundUser {
             plugin_no: binding.plugin_no,
             uid: binding.uid,

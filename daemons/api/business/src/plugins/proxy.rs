@@ -76,7 +76,11 @@ fn error_response(refusal: &Refusal) -> Response {
         let status = if refusal.code() == Code::NotFound { 404 } else { 503 };
         return json_response(StatusCode::BAD_REQUEST, &Problem::new(text, status));
     }
-    let status = if refusal.code() == Code::DeadlineExceeded { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::INTERNAL_SERVER_ERROR };
+    let status = if refusal.code() == Code::DeadlineExceeded {
+        StatusCode::GATEWAY_TIMEOUT
+    } else {
+        StatusCode::INTERNAL_SERVER_ERROR
+    };
     (status, text.to_owned()).into_response()
 }
 
@@ -87,14 +91,20 @@ mod tests {
     #[test]
     fn response_drops_invalid_headers_and_statuses() {
         let pair = |name: &str, value: &str| pb::Pair { name: name.into(), value: value.into() };
-        let headers =
-            vec![pair("X-A", "1"), pair("Content-Length", "99"), pair("Connection", "x"), pair("bad name", "1"), pair("B", "a\nb")];
+        let headers = vec![
+            pair("X-A", "1"),
+            pair("Content-Length", "99"),
+            pair("Connection", "x"),
+            pair("bad name", "1"),
+            pair("B", "a\nb"),
+        ];
         let reply = |status| pb::RouteReply { status, headers: headers.clone(), body: Bytes::from_static(b"hi") };
         let response = to_response(reply(201));
         assert_eq!((response.status().as_u16(), &response.headers()["x-a"]), (201, &HeaderValue::from_static("1")));
         assert!(!response.headers().contains_key("connection") && !response.headers().contains_key("b"));
         assert_eq!(
-            [to_response(reply(0)), to_response(reply(101)), to_response(reply(70_000))].map(|response| response.status().as_u16()),
+            [to_response(reply(0)), to_response(reply(101)), to_response(reply(70_000))]
+                .map(|response| response.status().as_u16()),
             [502; 3]
         );
     }

@@ -89,21 +89,25 @@ pub(super) fn build_alert(sender: &Sender, pending: &PendingAlerts) -> AlertMess
         paragraph(incident.problem.title.clone(), text.trim_end().to_owned())
     });
     let ended_paragraphs = ended.iter().map(|incident| {
-        paragraph(resolved_title(incident), t.alert_from_to(format_minute(incident.began_ms()), format_minute(incident.seen_ms)))
+        paragraph(
+            resolved_title(incident),
+            t.alert_from_to(format_minute(incident.began_ms()), format_minute(incident.seen_ms)),
+        )
     });
     let paragraphs: Vec<String> = began_paragraphs.chain(ended_paragraphs).collect();
     let began_json = |incident: &Incident| {
         let (problem, url) = (&incident.problem, sender.url(&incident.problem.href));
         let node = if problem.node == 0 { sender.node } else { problem.node };
-        json!({ "key": problem.key, "node": node, "title": problem.title, "text": problem.text, "since_ms": incident.began_ms(), "url": url })
+        json!({ "key": problem.key, "node": node, "title": problem.title, "text": problem.text,
+            "since_ms": incident.began_ms(), "url": url })
     };
     let ended_json = |incident: &Incident| {
         let mut json = began_json(incident);
         json["until_ms"] = incident.seen_ms.into();
         json
     };
-    let json =
-        json!({ "began": began.iter().map(began_json).collect::<Vec<_>>(), "ended": ended.iter().map(ended_json).collect::<Vec<_>>() });
+    let json = json!({ "began": began.iter().map(began_json).collect::<Vec<_>>(),
+        "ended": ended.iter().map(ended_json).collect::<Vec<_>>() });
     sender.compose(&summary, &paragraphs, json)
 }
 
@@ -144,9 +148,13 @@ mod tests {
         let alert = build_alert(&sender(Lang::English), &pending);
         assert_eq!(
             alert.text,
-            "WuKongIM node 1001: api@0 does not run\nSince 2026-12-21 12:00 UTC. Your backend waits.\nhttps://im.example.com/web/processes/a"
+            "WuKongIM node 1001: api@0 does not run\nSince 2026-12-21 12:00 UTC. Your backend waits.\n\
+             https://im.example.com/web/processes/a"
         );
-        assert_eq!((alert.json["node"].as_u64(), alert.json["began"][0]["since_ms"].as_i64()), (Some(1001), Some(NOON_MS)));
+        assert_eq!(
+            (alert.json["node"].as_u64(), alert.json["began"][0]["since_ms"].as_i64()),
+            (Some(1001), Some(NOON_MS))
+        );
         let pending = PendingAlerts { began: Vec::new(), ended: pending.began };
         assert_eq!(
             build_alert(&sender(Lang::Chinese), &pending).text,
@@ -158,14 +166,22 @@ mod tests {
     fn many_problems_fit_the_chat_size_limit() {
         let began: Vec<Incident> = (0..50).map(|n| incident(&format!("worker@{n}"), &"why ".repeat(200))).collect();
         let alert = build_alert(&sender(Lang::English), &PendingAlerts { began, ended: vec![incident("api@0", "")] });
-        assert!(alert.title.ends_with(": worker@0 does not run, and 49 more") && alert.text.len() < 2_048, "{}", alert.text);
-        assert!(alert.text.ends_with(" more. https://im.example.com/web/") && alert.json["began"].as_array().unwrap().len() == 50);
+        assert!(
+            alert.title.ends_with(": worker@0 does not run, and 49 more") && alert.text.len() < 2_048,
+            "{}",
+            alert.text
+        );
+        assert!(
+            alert.text.ends_with(" more. https://im.example.com/web/")
+                && alert.json["began"].as_array().unwrap().len() == 50
+        );
     }
 
     #[test]
     fn resolved_title_does_not_repeat_the_alarm() {
-        let ended_title =
-            |incidents: Vec<Incident>| build_alert(&sender(Lang::English), &PendingAlerts { began: Vec::new(), ended: incidents }).title;
+        let ended_title = |incidents: Vec<Incident>| {
+            build_alert(&sender(Lang::English), &PendingAlerts { began: Vec::new(), ended: incidents }).title
+        };
         let api = incident("api@0", "");
         assert_eq!(ended_title(vec![api.clone()]), "WuKongIM node 1001: Solved: api@0 works again, 10 min");
         let node_down = Problem { key: "node".into(), node: 3, title: "Node 3 is away".into(), ..Problem::default() };
@@ -185,7 +201,11 @@ mod tests {
     #[test]
     fn alert_has_no_links_when_manager_is_off() {
         let sender = Sender::new(Lang::English, &Config::default());
-        assert!(!build_alert(&sender, &PendingAlerts { began: vec![incident("a", "")], ended: Vec::new() }).text.contains("http"));
+        assert!(
+            !build_alert(&sender, &PendingAlerts { began: vec![incident("a", "")], ended: Vec::new() })
+                .text
+                .contains("http")
+        );
         assert!(build_test_alert(&sender, NOON_MS).text.contains("2026-12-21 12:00"));
     }
 }

@@ -1,4 +1,5 @@
-//! Lists the problems that alerts report. They are the ones that the overview page shows in its heading and under "Needs you". Does no I/O.
+//! Lists the problems that alerts report. They are the ones that the overview page shows in its heading and under
+//! "Needs you". Does no I/O.
 
 use serde::{Deserialize, Serialize};
 use wk_proto::cluster::v1::NodesReply;
@@ -30,7 +31,8 @@ pub(super) struct Problem {
     pub(super) rank: usize,
 }
 
-/// Returns all problems that the serving node `local_node` knows. If the supervisor has given no status, that is the only problem returned.
+/// Returns all problems that the serving node `local_node` knows. If the supervisor has given no status, that is the
+/// only problem returned.
 pub(super) fn collect_problems(
     t: Lang,
     local_node: NodeId,
@@ -41,7 +43,14 @@ pub(super) fn collect_problems(
     let node = local_node.0;
     let Some(status) = status else {
         let (title, text) = (t.status_unknown().to_owned(), t.status_unknown_text().to_owned());
-        return vec![Problem { key: "supervisor".to_owned(), node, title, text, href: "/web/".to_owned(), ..Problem::default() }];
+        return vec![Problem {
+            key: "supervisor".to_owned(),
+            node,
+            title,
+            text,
+            href: "/web/".to_owned(),
+            ..Problem::default()
+        }];
     };
     let process_problems = root_cause::all_failing(status).into_iter().map(|entry| {
         let ProcessProblem { title, text, href } = root_cause::describe(t, entry);
@@ -70,7 +79,8 @@ pub(super) fn collect_problems(
     found
 }
 
-/// Returns when the oldest waiting event arrived, for problems with webhooks. The title contains the same time. Other problems: 0.
+/// Returns when the oldest waiting event arrived, for problems with webhooks. The title contains the same time. Other
+/// problems: 0.
 fn started_ms(key: &str, sample: &Sample) -> i64 {
     let find_webhook = |name| sample.webhooks.iter().find(|webhook| webhook.name == name);
     key.strip_prefix("webhook ").and_then(find_webhook).map_or(0, |webhook| sample.now_ms - webhook.lag_s * 1_000)
@@ -82,7 +92,8 @@ pub(super) fn is_cluster_wide(key: &str) -> bool {
         || ["webhook ", "dead letters ", "plugin "].iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Returns the problem of a node that has lost the majority: it cannot store messages, and the other nodes may not know.
+/// Returns the problem of a node that has lost the majority: it cannot store messages, and the other nodes may not
+/// know.
 pub(super) fn quorum_loss(t: Lang, local_node: NodeId, reply: &NodesReply) -> Option<Problem> {
     let text = t.translate(&reply.nothing_stored);
     let title = t.nothing_is_stored().to_owned();
@@ -106,7 +117,13 @@ mod tests {
     const LOCAL_NODE: NodeId = NodeId(1);
 
     fn instance(name: &str, state: State, reason: &str) -> InstanceStatus {
-        InstanceStatus { name: name.into(), state: state.into(), why: reason.into(), wanted: state != State::Down, ..Default::default() }
+        InstanceStatus {
+            name: name.into(),
+            state: state.into(),
+            why: reason.into(),
+            wanted: state != State::Down,
+            ..Default::default()
+        }
     }
 
     #[test]
@@ -116,7 +133,8 @@ mod tests {
         let dependent = instance("plugin-host@0", State::Degraded, "what it needs is away: worker.channel@0 is down");
         let status = Snapshot { admitted: true, instances: vec![dependent, failed, stopped], ..Snapshot::default() };
         let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &Sample::default());
-        let summary: Vec<_> = found.iter().map(|problem| (problem.key.as_str(), problem.title.as_str(), problem.text.as_str())).collect();
+        let summary: Vec<_> =
+            found.iter().map(|problem| (problem.key.as_str(), problem.title.as_str(), problem.text.as_str())).collect();
         assert_eq!(
             summary,
             [
@@ -128,7 +146,8 @@ mod tests {
                 (
                     "process worker.push@0",
                     "Delivery is slow: worker.push@0 does not run",
-                    "Clients stay connected and messages are stored. They reach devices when it is back. signal 9; next try in 3.0 s"
+                    "Clients stay connected and messages are stored. They reach devices when it is back. signal 9; \
+                     next try in 3.0 s"
                 ),
             ]
         );
@@ -137,29 +156,42 @@ mod tests {
     #[test]
     fn problem_key_is_the_same_on_every_reporting_node() {
         use wk_proto::cluster::v1::{Trouble, TroubleKind};
-        let crashing = |node| Trouble { node, kind: TroubleKind::Process.into(), text: "gateway@0 keeps crashing".into() };
-        let status =
-            |local: Option<InstanceStatus>| Snapshot { admitted: true, instances: local.into_iter().collect(), ..Snapshot::default() };
+        let crashing =
+            |node| Trouble { node, kind: TroubleKind::Process.into(), text: "gateway@0 keeps crashing".into() };
+        let status = |local: Option<InstanceStatus>| Snapshot {
+            admitted: true,
+            instances: local.into_iter().collect(),
+            ..Snapshot::default()
+        };
         let keys = |local_node, status: &Snapshot| {
-            let reply = NodesReply { node: local_node, home: local_node, troubles: vec![crashing(1)], ..NodesReply::default() };
-            let found =
-                collect_problems(Lang::English, NodeId(u16::try_from(local_node).unwrap()), Some(status), Some(&reply), &Sample::default());
+            let reply =
+                NodesReply { node: local_node, home: local_node, troubles: vec![crashing(1)], ..NodesReply::default() };
+            let found = collect_problems(
+                Lang::English,
+                NodeId(u16::try_from(local_node).unwrap()),
+                Some(status),
+                Some(&reply),
+                &Sample::default(),
+            );
             found.into_iter().map(|problem| (problem.node, problem.key)).collect::<Vec<_>>()
         };
         let looping = InstanceStatus { crash_loop: true, ..instance("gateway@0", State::Backoff, "signal 9") };
         let expected = vec![(1, "process gateway@0".to_owned())];
         assert_eq!((keys(1, &status(Some(looping))), keys(2, &status(None))), (expected.clone(), expected));
         let sample = Sample::default().with_open_logins();
-        let problems_on = |local_node| collect_problems(Lang::English, NodeId(local_node), Some(&status(None)), None, &sample);
+        let problems_on =
+            |local_node| collect_problems(Lang::English, NodeId(local_node), Some(&status(None)), None, &sample);
         assert_eq!((problems_on(1), problems_on(1)[0].node), (problems_on(2), 0), "all nodes have the same settings");
-        let lost = NodesReply { no_majority: true, nothing_stored: "nodes 2 and 3 are away".into(), ..NodesReply::default() };
+        let lost =
+            NodesReply { no_majority: true, nothing_stored: "nodes 2 and 3 are away".into(), ..NodesReply::default() };
         assert_eq!(quorum_loss(Lang::English, LOCAL_NODE, &lost).unwrap().text, "nodes 2 and 3 are away");
         assert_eq!(quorum_loss(Lang::English, LOCAL_NODE, &NodesReply::default()), None);
     }
 
     #[test]
     fn configuration_error_text_is_not_sent() {
-        let status = Snapshot { admitted: true, config_refused: "webhook.httpAddr = \"secret\"".into(), ..Snapshot::default() };
+        let status =
+            Snapshot { admitted: true, config_refused: "webhook.httpAddr = \"secret\"".into(), ..Snapshot::default() };
         let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &Sample::default());
         assert_eq!((found[0].title.as_str(), found[0].text.as_str()), ("The configuration file is refused", ""));
     }
@@ -167,9 +199,11 @@ mod tests {
     #[test]
     fn reports_plugin_error_and_webhook_lag_start() {
         let status = Snapshot { admitted: true, ..Snapshot::default() };
-        let sample = Sample::default().with_failures(100_000_000, "crm", 7_200, "wk.plugin.filter", "it ended with code 3");
+        let sample =
+            Sample::default().with_failures(100_000_000, "crm", 7_200, "wk.plugin.filter", "it ended with code 3");
         let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &sample);
-        let summary: Vec<_> = found.iter().map(|problem| (problem.key.as_str(), problem.since_ms, problem.text.as_str())).collect();
+        let summary: Vec<_> =
+            found.iter().map(|problem| (problem.key.as_str(), problem.since_ms, problem.text.as_str())).collect();
         assert_eq!((summary[0].0, summary[0].1), ("webhook crm", 92_800_000));
         assert_eq!(summary[1], ("plugin wk.plugin.filter", 0, "it ended with code 3"));
     }

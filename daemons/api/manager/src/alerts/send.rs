@@ -22,8 +22,8 @@ const EVENT: &str = "node.alert";
 /// Maximum length of a quoted answer. Unit: characters.
 const QUOTE_CHARS_MAX: usize = 200;
 
-/// Sends a message once, on a new connection, because messages are rare. Returns a text that lists the mail addresses that did not get the message.
-/// The text is empty if all of them got it.
+/// Sends a message once, on a new connection, because messages are rare. Returns a text that lists the mail addresses
+/// that did not get the message. The text is empty if all of them got it.
 ///
 /// # Errors
 /// A text that explains why sending failed. It contains neither the receiver's URL nor its secrets.
@@ -43,15 +43,21 @@ fn error_text(err: SenderError) -> String {
 async fn send_webhook(receiver: &AlertReceiver, message: &AlertMessage) -> Result<(), String> {
     let keys: Vec<Vec<u8>> = receiver.secret.iter().filter_map(signing::decode_key).collect();
     let sender = sender::for_url(receiver.url.expose(), &keys).map_err(error_text)?;
-    let webhook_request =
-        WebhookRequest { event: EVENT, body: message.json.to_string().into(), for_agent: false, replay_id: None, isolated: false };
+    let webhook_request = WebhookRequest {
+        event: EVENT,
+        body: message.json.to_string().into(),
+        for_agent: false,
+        replay_id: None,
+        isolated: false,
+    };
     sender.send(&webhook_request).await.map_err(error_text)
 }
 
 async fn send_chat(kind: AlertKind, receiver: &AlertReceiver, text: &str) -> Result<(), String> {
     let (url, body) = chat_request(kind, receiver, text, unix_ms())?;
     let client = sender::pooled_client(&[url.as_str()], &Signer::default()).map_err(error_text)?;
-    let sent = client.post(url).header(CONTENT_TYPE, "application/json; charset=utf-8").body(body.to_string()).send().await;
+    let sent =
+        client.post(url).header(CONTENT_TYPE, "application/json; charset=utf-8").body(body.to_string()).send().await;
     let response = sent.map_err(|err| error_text(SenderError::Http(err.without_url())))?;
     let status = response.status().as_u16();
     check_response(status, &read_body(response).await)
@@ -59,14 +65,21 @@ async fn send_chat(kind: AlertKind, receiver: &AlertReceiver, text: &str) -> Res
 
 /// Creates the URL and body of a request to a chat.
 fn chat_request(kind: AlertKind, receiver: &AlertReceiver, text: &str, now_ms: i64) -> Result<(Url, Value), String> {
-    let mut url: Url = receiver.url.expose().parse().map_err(|err| format!("alerts.receivers: the url of {}: {err}", receiver.name))?;
+    let mut url: Url = receiver
+        .url
+        .expose()
+        .parse()
+        .map_err(|err| format!("alerts.receivers: the url of {}: {err}", receiver.name))?;
     let secret = receiver.secret.first().map(Secret::expose);
     let body = match (kind, secret) {
-        (AlertKind::Slack, _) => json!({ "text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;") }),
+        (AlertKind::Slack, _) => {
+            json!({ "text": text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;") })
+        }
         (AlertKind::Feishu, None) => json!({ "msg_type": "text", "content": { "text": text } }),
         (AlertKind::Feishu, Some(secret)) => {
             let timestamp = (now_ms / 1000).to_string();
-            json!({ "msg_type": "text", "content": { "text": text }, "sign": sign(&format!("{timestamp}\n{secret}"), ""), "timestamp": timestamp })
+            json!({ "msg_type": "text", "content": { "text": text },
+                "sign": sign(&format!("{timestamp}\n{secret}"), ""), "timestamp": timestamp })
         }
         (_, secret) => {
             if let Some(secret) = secret {

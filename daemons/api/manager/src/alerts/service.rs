@@ -1,5 +1,5 @@
-//! `wk.api.v1.Alerts` (`proto/wk/api/v1/api.proto`): serves `wkctl alerts` on the link socket. Only root and the node's user can connect to this
-//! socket.
+//! `wk.api.v1.Alerts` (`proto/wk/api/v1/api.proto`): serves `wkctl alerts` on the link socket. Only root and the node's
+//! user can connect to this socket.
 
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};

@@ -9,7 +9,8 @@ use crate::pages::lang::Lang;
 
 /// The part of the cluster that is checked.
 pub enum Source {
-    /// This is the serving node, and it checks all nodes. Followers report nothing, so that each problem is reported once.
+    /// This is the serving node, and it checks all nodes. Followers report nothing, so that each problem is reported
+    /// once.
     Serving(Box<Pages>),
     /// This node has lost contact with the others, and checks only itself. No other node knows its state.
     Isolated(Owners, NodeId),

@@ -12,7 +12,8 @@ texts! {
     alert_from_to(from, to) = "From {from} to {to} UTC.", "{from} 至 {to} UTC。";
     alert_more(count) = "And {count} more.", "另有 {count} 项。";
     alert_test = "this is a test", "这是一条测试消息";
-    alert_test_text(time) = "Somebody sent this test message at {time} UTC. Nothing is wrong.", "有人在 {time} UTC 测试消息能否送达，一切正常。";
+    alert_test_text(time) = "Somebody sent this test message at {time} UTC. Nothing is wrong.",
+        "有人在 {time} UTC 测试消息能否送达，一切正常。";
     process_recovered(name) = "{name} works again", "{name} 已恢复正常";
     webhook_caught_up(name) = "webhook {name} is up to date", "Webhook {name} 已无积压";
     dead_letters_cleared(name) = "webhook {name} has no dead letters", "Webhook {name} 已无死信";

@@ -1,7 +1,9 @@
-//! Tracks problems, and which alert receivers were notified of them. Does no I/O: the caller passes the time. All times are in ms.
+//! Tracks problems, and which alert receivers were notified of them. Does no I/O: the caller passes the time. All times
+//! are in ms.
 //!
-//! Problems shorter than `after` are not reported. A reported problem counts as ended after it has been gone for three times `after`. This wait
-//! doubles whenever the problem returns within a day, so that a flapping problem causes few messages.
+//! Problems shorter than `after` are not reported. A reported problem counts as ended after it has been gone for three
+//! times `after`. This wait doubles whenever the problem returns within a day, so that a flapping problem causes few
+//! messages.
 
 use std::collections::BTreeSet;
 
@@ -62,8 +64,8 @@ impl Incident {
         if self.problem.since_ms > 0 { self.problem.since_ms.min(self.since_ms) } else { self.since_ms }
     }
 
-    /// Updates a problem that was seen again. Keeps the earliest start time. For a webhook backlog, the reported start moves forward as events are
-    /// delivered, although the problem is the same.
+    /// Updates a problem that was seen again. Keeps the earliest start time. For a webhook backlog, the reported start
+    /// moves forward as events are delivered, although the problem is the same.
     fn update(&mut self, problem: Problem, now_ms: i64) {
         let began_ms = self.problem.since_ms;
         (self.problem, self.seen_ms) = (problem, now_ms);
@@ -103,8 +105,8 @@ impl Incident {
 }
 
 impl ProblemTracker {
-    /// Resumes the state that an earlier process saved, possibly on another node, and sets the current receivers. `local_node` is this node.
-    /// COMPAT: states saved by 0.2 and earlier do not record the node of a problem.
+    /// Resumes the state that an earlier process saved, possibly on another node, and sets the current receivers.
+    /// `local_node` is this node. COMPAT: states saved by 0.2 and earlier do not record the node of a problem.
     pub(super) fn resume(&mut self, now_ms: i64, local_node: u16, receivers: BTreeSet<String>) {
         let new_receivers: Vec<String> = receivers.difference(&self.receivers).cloned().collect();
         for incident in &mut self.incidents {
@@ -115,16 +117,23 @@ impl ProblemTracker {
                 // A new receiver is not notified of past problems.
                 incident.notified_of_end.extend(new_receivers.iter().cloned());
             } else if !incident.notified.is_empty() {
-                // A new process learns the node's state gradually. Restart the timer, so that the problem is not reported as solved in the meantime.
+                // A new process learns the node's state gradually. Restart the timer, so that the problem is not
+                // reported as solved in the meantime.
                 incident.seen_ms = now_ms;
             }
         }
         self.receivers = receivers;
     }
 
-    /// Records the current problems. If `is_complete` is true, `problems` is complete, so any problem that it lacks is gone. Returns whether the state must be
-    /// saved.
-    pub(super) fn update(&mut self, now_ms: i64, problems: Vec<Problem>, is_complete: bool, min_duration_ms: i64) -> bool {
+    /// Records the current problems. If `is_complete` is true, `problems` is complete, so any problem that it lacks is
+    /// gone. Returns whether the state must be saved.
+    pub(super) fn update(
+        &mut self,
+        now_ms: i64,
+        problems: Vec<Problem>,
+        is_complete: bool,
+        min_duration_ms: i64,
+    ) -> bool {
         self.checked_ms = now_ms;
         let mut changed = false;
         for problems in problems {
@@ -143,15 +152,20 @@ impl ProblemTracker {
             incident.resolved = now_ms - incident.seen_ms >= incident.resolve_delay_ms(min_duration_ms).max(1);
             changed |= incident.resolved;
         }
-        let is_relevant = |incident: &Incident| !incident.notified.is_empty() || incident.is_reportable(min_duration_ms);
-        self.incidents.retain(|incident| !incident.resolved || is_relevant(incident) && now_ms - incident.seen_ms < ALERT_RETENTION_MS);
+        let is_relevant =
+            |incident: &Incident| !incident.notified.is_empty() || incident.is_reportable(min_duration_ms);
+        self.incidents.retain(|incident| {
+            !incident.resolved || is_relevant(incident) && now_ms - incident.seen_ms < ALERT_RETENTION_MS
+        });
         changed
     }
 
-    /// Returns what a receiver must be notified of now. Problems that have just begun are added to a message that is due anyway.
+    /// Returns what a receiver must be notified of now. Problems that have just begun are added to a message that is
+    /// due anyway.
     pub(super) fn pending_for(&self, receiver: &str, min_duration_ms: i64) -> Option<PendingAlerts> {
-        let has_begun =
-            |incident: &&Incident| !incident.resolved && incident.seen_ms == self.checked_ms && !incident.notified.contains(receiver);
+        let has_begun = |incident: &&Incident| {
+            !incident.resolved && incident.seen_ms == self.checked_ms && !incident.notified.contains(receiver)
+        };
         let has_ended = |incident: &&Incident| {
             incident.resolved
                 && !incident.notified_of_end.contains(receiver)
@@ -217,7 +231,8 @@ mod tests {
 
         fn check(&mut self, keys: &[&str]) {
             self.now_ms += 10_000;
-            let problems = keys.iter().map(|key| Problem { key: (*key).to_owned(), node: 1, ..Problem::default() }).collect();
+            let problems =
+                keys.iter().map(|key| Problem { key: (*key).to_owned(), node: 1, ..Problem::default() }).collect();
             self.tracker.update(self.now_ms, problems, true, MINUTE_MS);
         }
 

@@ -1,5 +1,5 @@
-//! Stores the ring buffer of the node's history in a file. If a write fails, the api continues with the ring in memory, and rewrites the whole file
-//! as soon as it can.
+//! Stores the ring buffer of the node's history in a file. If a write fails, the api continues with the ring in memory,
+//! and rewrites the whole file as soon as it can.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -23,7 +23,8 @@ impl Store {
     /// Opens the file. Returns the ring of the last process, or an empty one.
     pub(super) fn open(folder: &Path) -> (Self, Ring) {
         let path = folder.join("past");
-        let loaded = fs::read(&path).and_then(|bytes| Ring::parse(bytes).map_err(|err| io::Error::new(io::ErrorKind::InvalidData, err)));
+        let loaded = fs::read(&path)
+            .and_then(|bytes| Ring::parse(bytes).map_err(|err| io::Error::new(io::ErrorKind::InvalidData, err)));
         let (file, ring) = match loaded {
             Ok(ring) => (OpenOptions::new().write(true).open(&path).ok(), ring),
             Err(err) => {
@@ -41,7 +42,10 @@ impl Store {
         if self.file.is_none() {
             return vec![(0, ring.bytes().to_vec())];
         }
-        changed.iter().filter_map(|range| Some((range.start as u64, ring.bytes().get(range.clone())?.to_vec()))).collect()
+        changed
+            .iter()
+            .filter_map(|range| Some((range.start as u64, ring.bytes().get(range.clone())?.to_vec())))
+            .collect()
     }
 
     /// Writes these bytes. There is no sync, so a power failure may cost the last half minute.
@@ -53,7 +57,8 @@ impl Store {
         if let Err(err) = &result {
             self.file = None;
             if !self.failed {
-                tracing::warn!(%err, path = %self.path.display(), "history of the node is kept in memory only, and ends with this process");
+                tracing::warn!(%err, path = %self.path.display(),
+                    "history of the node is kept in memory only, and ends with this process");
             }
         }
         self.failed = result.is_err();

@@ -25,8 +25,8 @@ const COUNTERS: [(&str, Series, bool); 11] = [
     ("wk_api_requests_total{class=\"failed\"}", Series::FailedRequests, true),
     ("wk_api_requests_total{class=\"unavailable\"}", Series::FailedRequests, true),
 ];
-/// Connections that the node closed although their clients wanted to keep them. Not included: those closed by the client, by an operator, by a new
-/// login, or because the client had no right to connect.
+/// Connections that the node closed although their clients wanted to keep them. Not included: those closed by the
+/// client, by an operator, by a new login, or because the client had no right to connect.
 pub(crate) const DROPPED_METRICS: [&str; 6] = [
     "wk_gateway_conns_closed_total{reason=\"input_budget\"}",
     "wk_gateway_conns_closed_total{reason=\"output_full\"}",
@@ -100,8 +100,8 @@ fn increase(current: f64, previous: f64) -> f64 {
 /// Last metrics of the processes.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    /// Last client count that the previous api process recorded, and its time in s since 1970. If the gateway started after that time, these clients
-    /// count as dropped.
+    /// Last client count that the previous api process recorded, and its time in s since 1970. If the gateway started
+    /// after that time, these clients count as dropped.
     pub previous_clients: Option<(f64, f64)>,
     last: HashMap<InstanceName, Scrape>,
     /// Generation and processor time of each process. Unit: ms.
@@ -112,8 +112,15 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Calculates the values of this sample. `alive`: running processes, including those that did not answer. `at_s`: time of a monotonic clock.
-    pub(super) fn sample(&mut self, metrics: &[ProcessMetrics], alive: &[InstanceName], status: Option<&Snapshot>, at_s: f64) -> Values {
+    /// Calculates the values of this sample. `alive`: running processes, including those that did not answer. `at_s`:
+    /// time of a monotonic clock.
+    pub(super) fn sample(
+        &mut self,
+        metrics: &[ProcessMetrics],
+        alive: &[InstanceName],
+        status: Option<&Snapshot>,
+        at_s: f64,
+    ) -> Values {
         let mut values = Values::default();
         let mut ack_buckets: Vec<(f64, f64)> = Vec::new();
         // The first metrics are only stored for comparison.
@@ -167,13 +174,14 @@ impl Meter {
         if previous.is_empty() || !is_complete {
             return;
         }
-        let pairs = self
-            .traffic
-            .0
-            .iter()
-            .filter_map(|current| Some((current, previous.iter().find(|entry| entry.incarnation == current.incarnation)?)));
+        let pairs = self.traffic.0.iter().filter_map(|current| {
+            Some((current, previous.iter().find(|entry| entry.incarnation == current.incarnation)?))
+        });
         let (sends, deliveries) = pairs.fold((0, 0), |(sends, deliveries), (current, previous)| {
-            (sends + current.sends.saturating_sub(previous.sends), deliveries + current.deliveries.saturating_sub(previous.deliveries))
+            (
+                sends + current.sends.saturating_sub(previous.sends),
+                deliveries + current.deliveries.saturating_sub(previous.deliveries),
+            )
         });
         values.set(Series::ClusterSends, sends as f64 / (at_s - previous_s));
         values.set(Series::ClusterDeliveries, deliveries as f64 / (at_s - previous_s));
@@ -183,14 +191,23 @@ impl Meter {
         let elapsed_s = at_s - std::mem::replace(&mut self.cpu_at_s, at_s);
         let previous = std::mem::take(&mut self.cpu);
         for entry in &status.instances {
-            let Some(index) =
-                entry.name.parse::<InstanceName>().ok().and_then(|name| DAEMONS.iter().position(|daemon| *daemon == name.daemon))
+            let Some(index) = entry
+                .name
+                .parse::<InstanceName>()
+                .ok()
+                .and_then(|name| DAEMONS.iter().position(|daemon| *daemon == name.daemon))
             else {
                 continue;
             };
             add_at(values, Series::Memory as usize + index, entry.memory_bytes as f64);
-            if let Some((_, cpu_ms)) = previous.get(&entry.name).filter(|(generation, _)| *generation == entry.generation) {
-                add_at(values, Series::Cpu as usize + index, entry.cpu_ms.saturating_sub(*cpu_ms) as f64 / 1000.0 / elapsed_s);
+            if let Some((_, cpu_ms)) =
+                previous.get(&entry.name).filter(|(generation, _)| *generation == entry.generation)
+            {
+                add_at(
+                    values,
+                    Series::Cpu as usize + index,
+                    entry.cpu_ms.saturating_sub(*cpu_ms) as f64 / 1000.0 / elapsed_s,
+                );
             }
             self.cpu.insert(entry.name.clone(), (entry.generation, entry.cpu_ms));
         }
@@ -199,7 +216,9 @@ impl Meter {
 
 fn add_increases(values: &mut Values, current: &Scrape, previous: &Scrape, ack_buckets: &mut Vec<(f64, f64)>) {
     let elapsed_s = current.at_s - previous.at_s;
-    for ((_, series, is_rate), (current, previous)) in COUNTERS.iter().zip(current.counters.iter().zip(previous.counters)) {
+    for ((_, series, is_rate), (current, previous)) in
+        COUNTERS.iter().zip(current.counters.iter().zip(previous.counters))
+    {
         // Each process has only some of the counters. The others are 0 and add nothing.
         add(values, *series, Some(increase(*current, previous) / if *is_rate { elapsed_s } else { 1.0 }));
     }
@@ -229,8 +248,8 @@ fn add_at(values: &mut Values, column: usize, value: f64) {
     values.set_at(column, sum + value);
 }
 
-/// Returns a quantile of the time from SEND to SENDACK, interpolated within its bucket. `fraction`: 0.99 for the 99th percentile. `None`: there
-/// were no SENDACKs.
+/// Returns a quantile of the time from SEND to SENDACK, interpolated within its bucket. `fraction`: 0.99 for the 99th
+/// percentile. `None`: there were no SENDACKs.
 fn quantile(buckets: &[(f64, f64)], fraction: f64) -> Option<f64> {
     let total = buckets.last().map(|(_, count)| *count).filter(|count| *count > 0.0)?;
     let rank = total * fraction;
@@ -257,8 +276,10 @@ mod tests {
 
     fn gateway(slot: u16, started: u32, clients: u32, sends: u32) -> ProcessMetrics {
         let text = format!(
-            "# TYPE x counter\n{START_TIME_METRIC} {started}.5\napp_conn_count_total {clients}\nwk_gateway_send_packets_total {sends}\n\
-             wk_gateway_conns_closed_total{{reason=\"peer\"}} 50\nwk_gateway_conns_closed_total{{reason=\"output_full\"}} {slot}\n"
+            "# TYPE x counter\n{START_TIME_METRIC} {started}.5\napp_conn_count_total {clients}\n\
+             wk_gateway_send_packets_total {sends}\n\
+             wk_gateway_conns_closed_total{{reason=\"peer\"}} 50\n\
+             wk_gateway_conns_closed_total{{reason=\"output_full\"}} {slot}\n"
         );
         (format!("gateway@{slot}").parse().unwrap(), text)
     }
@@ -326,21 +347,34 @@ mod tests {
     #[test]
     fn sendack_quantiles_cover_only_the_last_interval() {
         let metrics = |fast: u32, slow: u32| {
-            let text =
-                format!("{ACK_BUCKET_PREFIX}0.001\"}} {fast}\n{ACK_BUCKET_PREFIX}0.01\"}} {slow}\n{ACK_BUCKET_PREFIX}+Inf\"}} {slow}\n");
+            let text = format!(
+                "{ACK_BUCKET_PREFIX}0.001\"}} {fast}\n{ACK_BUCKET_PREFIX}0.01\"}} {slow}\n\
+                 {ACK_BUCKET_PREFIX}+Inf\"}} {slow}\n"
+            );
             [("gateway@0".parse().unwrap(), text)]
         };
         let mut meter = Meter::default();
         meter.sample(&metrics(1_000_000, 1_000_000), &[], None, 0.0);
         let values = meter.sample(&metrics(1_000_050, 1_000_100), &[], None, 10.0);
-        assert!((values.get(Series::AckMedian) - 0.001).abs() < 1e-6 && (values.get(Series::AckP99) - 0.00982).abs() < 1e-6);
-        assert!(meter.sample(&metrics(1_000_050, 1_000_100), &[], None, 20.0).get(Series::AckP99).is_nan(), "nothing was sent");
+        assert!(
+            (values.get(Series::AckMedian) - 0.001).abs() < 1e-6 && (values.get(Series::AckP99) - 0.00982).abs() < 1e-6
+        );
+        assert!(
+            meter.sample(&metrics(1_000_050, 1_000_100), &[], None, 20.0).get(Series::AckP99).is_nan(),
+            "nothing was sent"
+        );
     }
 
     #[test]
     fn sums_memory_and_cpu_of_processes() {
         let status = |generation, cpu_ms| {
-            let entry = |name: &str| InstanceStatus { name: name.into(), generation, cpu_ms, memory_bytes: 1 << 20, ..Default::default() };
+            let entry = |name: &str| InstanceStatus {
+                name: name.into(),
+                generation,
+                cpu_ms,
+                memory_bytes: 1 << 20,
+                ..Default::default()
+            };
             Snapshot { instances: vec![entry("worker.push@0"), entry("worker.push@1")], ..Default::default() }
         };
         let mut meter = Meter::default();

@@ -1,7 +1,8 @@
 //! Ring buffer for the node's history. Its bytes in memory are the same as in its file (`docs/storage.md` §6).
 //!
-//! The time of a row determines its position, and the row contains this time. So no write position needs to be stored, old rows are recognized by
-//! their time, and a clock that jumps overwrites only a few rows. Does no I/O: [`super::file`] reads and writes the file.
+//! The time of a row determines its position, and the row contains this time. So no write position needs to be stored,
+//! old rows are recognized by their time, and a clock that jumps overwrites only a few rows. Does no I/O:
+//! [`super::file`] reads and writes the file.
 
 use wk_business::text::fnv1a64;
 
@@ -79,7 +80,10 @@ impl Ring {
     pub(super) fn get(&self, tier: Tier, at_s: u32) -> Option<Values> {
         let (time, rest) = self.0.get(tier.offset(at_s)..)?.get(..ROW_BYTES)?.split_first_chunk()?;
         let (stored_checksum, values) = rest.split_first_chunk()?;
-        if u32::from_le_bytes(*time) != tier.row_time(at_s) || at_s < tier.step_s || *stored_checksum != checksum(time, values) {
+        if u32::from_le_bytes(*time) != tier.row_time(at_s)
+            || at_s < tier.step_s
+            || *stored_checksum != checksum(time, values)
+        {
             return None;
         }
         let mut found = Values::default();
@@ -94,11 +98,13 @@ impl Ring {
         (tier.row_time(from_s)..=to_s).step_by(tier.step_s as usize).map(move |at_s| self.get(tier, at_s))
     }
 
-    /// Stores the values of a sample, and updates the row of the coarse tier that contains it. Returns the byte ranges that have changed.
+    /// Stores the values of a sample, and updates the row of the coarse tier that contains it. Returns the byte ranges
+    /// that have changed.
     pub(super) fn put(&mut self, at_s: u32, values: &Values) -> [std::ops::Range<usize>; 2] {
         let fine = self.write(FINE, at_s, values);
         let begin_s = COARSE.row_time(at_s);
-        let fine_rows: Vec<Values> = self.range(FINE, begin_s, begin_s.saturating_add(COARSE.step_s - 1)).flatten().collect();
+        let fine_rows: Vec<Values> =
+            self.range(FINE, begin_s, begin_s.saturating_add(COARSE.step_s - 1)).flatten().collect();
         [fine, self.write(COARSE, at_s, &Values::aggregate(fine_rows.iter()))]
     }
 
@@ -141,7 +147,10 @@ mod tests {
         let mut ring = Ring::default();
         ring.put(NOW_S, &clients(5.0));
         ring.put(NOW_S + 13, &clients(3.0));
-        assert_eq!([0, 9, 10, 20].map(|offset_s| clients_at(&ring, FINE, NOW_S + offset_s)), [Some(5.0), Some(5.0), Some(3.0), None]);
+        assert_eq!(
+            [0, 9, 10, 20].map(|offset_s| clients_at(&ring, FINE, NOW_S + offset_s)),
+            [Some(5.0), Some(5.0), Some(3.0), None]
+        );
         assert_eq!((clients_at(&ring, COARSE, NOW_S + 299), clients_at(&ring, COARSE, NOW_S + 300)), (Some(3.0), None));
         // Six hours later, another row has the same position.
         assert_eq!(clients_at(&ring, FINE, NOW_S + 6 * 3600), None);

@@ -15,7 +15,8 @@ pub(crate) enum Series {
     Sends = 1,
     /// RECVs per second.
     Deliveries = 2,
-    /// Connections that this node closed although their clients wanted to keep them: they were too slow, or their gateway ended.
+    /// Connections that this node closed although their clients wanted to keep them: they were too slow, or their
+    /// gateway ended.
     Dropped = 3,
     /// Median time from SEND to SENDACK. Unit: s.
     AckMedian = 4,
@@ -73,8 +74,10 @@ pub(crate) const DAEMONS: [Daemon; 7] = [
 ];
 
 const _: () = assert!(Series::Memory as usize + DAEMONS.len() < Series::Cpu as usize);
-const _: () =
-    assert!(Series::Cpu as usize + DAEMONS.len() < Series::ClusterClients as usize && (Series::ClusterDeliveries as usize) < COLUMNS);
+const _: () = assert!(
+    Series::Cpu as usize + DAEMONS.len() < Series::ClusterClients as usize
+        && (Series::ClusterDeliveries as usize) < COLUMNS
+);
 
 /// Way to combine several values. It is chosen so that long charts show problems, not averages that hide them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,7 +91,11 @@ enum Aggregation {
 impl Series {
     fn aggregation(column: usize) -> Aggregation {
         match column {
-            column if [Self::Clients, Self::ClusterClients, Self::DiskFree].iter().any(|series| column == *series as usize) => {
+            column
+                if [Self::Clients, Self::ClusterClients, Self::DiskFree]
+                    .iter()
+                    .any(|series| column == *series as usize) =>
+            {
                 Aggregation::Min
             }
             column if column == Self::Dropped as usize || column == Self::TimedOutSends as usize => Aggregation::Sum,
@@ -135,13 +142,18 @@ impl Values {
     pub(crate) fn aggregate<'a>(samples: impl Iterator<Item = &'a Self> + Clone) -> Self {
         let mut aggregated = Self::default();
         for (column, slot) in aggregated.0.iter_mut().enumerate() {
-            let known = samples.clone().filter_map(|values| values.0.get(column).copied()).filter(|value| !value.is_nan());
-            let sum = |known: &mut dyn Iterator<Item = f32>| known.fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0));
+            let known =
+                samples.clone().filter_map(|values| values.0.get(column).copied()).filter(|value| !value.is_nan());
+            let sum = |known: &mut dyn Iterator<Item = f32>| {
+                known.fold((0.0, 0.0), |(sum, count), value| (sum + value, count + 1.0))
+            };
             let result = match Series::aggregation(column) {
                 Aggregation::Min => known.reduce(f32::min),
                 Aggregation::Max => known.reduce(f32::max),
                 Aggregation::Sum => known.reduce(|a, b| a + b),
-                Aggregation::Mean => Some(sum(&mut { known })).filter(|(_, count)| *count > 0.0).map(|(sum, count)| sum / count),
+                Aggregation::Mean => {
+                    Some(sum(&mut { known })).filter(|(_, count)| *count > 0.0).map(|(sum, count)| sum / count)
+                }
             };
             *slot = result.unwrap_or(f32::NAN);
         }
@@ -170,8 +182,13 @@ mod tests {
         };
         let samples = [sample(100.0, 0.0, 4.0), sample(3.0, 97.0, f64::NAN), sample(100.0, 1.0, 2.0)];
         let aggregated = Values::aggregate(samples.iter());
-        assert_eq!([Series::Clients, Series::Dropped, Series::Sends].map(|series| aggregated.get(series)), [3.0, 98.0, 3.0]);
-        assert!(aggregated.get(Series::DatabaseSize).is_nan() && Values::aggregate([].iter()).get(Series::Clients).is_nan());
+        assert_eq!(
+            [Series::Clients, Series::Dropped, Series::Sends].map(|series| aggregated.get(series)),
+            [3.0, 98.0, 3.0]
+        );
+        assert!(
+            aggregated.get(Series::DatabaseSize).is_nan() && Values::aggregate([].iter()).get(Series::Clients).is_nan()
+        );
     }
 
     #[test]

@@ -2,7 +2,8 @@
 
 use askama::filters::{Escaper as _, Html};
 use wk_business::actions::{
-    Action, Channel, Details, Device, ListName, MessageRef, OperatorRights, Plugin, Process, RestrictionTerms, Text, User, Users, Webhook,
+    Action, Channel, Details, Device, ListName, MessageRef, OperatorRights, Plugin, Process, RestrictionTerms, Text,
+    User, Users, Webhook,
 };
 use wk_business::operators::Rights;
 use wk_types::ChannelType;
@@ -50,14 +51,20 @@ sentences! {
     BanChannel { channel, term } = "banned channel {channel}{term}", "封禁频道 {channel}{term}";
     UnbanChannel { channel } = "lifted the ban of channel {channel}", "解除封禁频道 {channel}";
     AddTo { list, channel, users } = "added {users} to the {list} of {channel}", "将 {users} 加入 {channel} 的{list}";
-    RemoveFrom { list, channel, users } = "removed {users} from the {list} of {channel}", "将 {users} 移出 {channel} 的{list}";
-    SetList { list, channel, users } = "replaced the {list} of {channel} by {users}", "将 {channel} 的{list}替换为 {users}";
+    RemoveFrom { list, channel, users } = "removed {users} from the {list} of {channel}",
+        "将 {users} 移出 {channel} 的{list}";
+    SetList { list, channel, users } = "replaced the {list} of {channel} by {users}",
+        "将 {channel} 的{list}替换为 {users}";
     EmptyList { list, channel } = "emptied the {list} of {channel}", "清空 {channel} 的{list}";
-    KeepMessages { channel, with } = "changed how long messages of {channel} are kept{with}", "更改 {channel} 的消息保留时间{with}";
-    RecallMessage { seq, sender, channel, id } = "recalled message {seq} of {sender} in {channel}{id}", "撤回 {channel} 中 {sender} 的消息 {seq}{id}";
-    DeleteMessage { seq, sender, channel, id } = "deleted message {seq} of {sender} in {channel}{id}", "删除 {channel} 中 {sender} 的消息 {seq}{id}";
+    KeepMessages { channel, with } = "changed how long messages of {channel} are kept{with}",
+        "更改 {channel} 的消息保留时间{with}";
+    RecallMessage { seq, sender, channel, id } = "recalled message {seq} of {sender} in {channel}{id}",
+        "撤回 {channel} 中 {sender} 的消息 {seq}{id}";
+    DeleteMessage { seq, sender, channel, id } = "deleted message {seq} of {sender} in {channel}{id}",
+        "删除 {channel} 中 {sender} 的消息 {seq}{id}";
     DeleteMessages { channel, with } = "deleted messages of {channel}{with}", "删除 {channel} 的消息{with}";
-    DeleteOldMessages { channel, days } = "deleted messages of {channel} that were older than {days} days", "删除 {channel} 中早于 {days} 天的消息";
+    DeleteOldMessages { channel, days } = "deleted messages of {channel} that were older than {days} days",
+        "删除 {channel} 中早于 {days} 天的消息";
     ReadTexts { channel } = "read the texts of {channel}", "查看 {channel} 的消息内容";
 
     SignIn { address } = "signed in from {address}", "登录，来自 {address}";
@@ -66,7 +73,8 @@ sentences! {
     SetOwnPassword {} = "changed the own password", "修改自己的密码";
     MakeOperator { name, rights } = "made {name} an operator: {rights}", "创建操作员 {name}：{rights}";
     ChangeOperator { name, rights } = "changed operator {name}: {rights}", "更改操作员 {name}：{rights}";
-    ResetOperator { name, rights } = "gave operator {name} a new password, and changed the rights: {rights}", "重设操作员 {name} 的密码并更改权限：{rights}";
+    ResetOperator { name, rights } = "gave operator {name} a new password, and changed the rights: {rights}",
+        "重设操作员 {name} 的密码并更改权限：{rights}";
     RemoveOperator { name } = "removed operator {name}", "移除操作员 {name}";
 
     InstallPlugin { address } = "installed a plugin from {address}", "安装插件，来自 {address}";
@@ -159,13 +167,15 @@ macro_rules! impl_render {
 
 impl_render! {
     Text |text, style| style.escape(text);
-    User |uid, style| if uid.is_empty() { style.t.message_backend().to_owned() } else { style.link(uid, &user_url(uid)) };
+    User |uid, style| if uid.is_empty() { style.t.message_backend()
+        .to_owned() } else { style.link(uid, &user_url(uid)) };
     MessageRef |id, style| if style.is_html { String::new() } else { format!(" ({id})") };
     Plugin |no, style| style.link(no, &path(&["extensions", "plugins", no]));
     Webhook |name, style| style.link(name, &path(&["extensions", "webhooks", name]));
     Process |names, style| match names {
         "" => style.t.everything().to_owned(),
-        names => names.split(", ").map(|name| style.link(name, &path(&["processes", name]))).collect::<Vec<_>>().join(style.t.action_comma()),
+        names => names.split(", ").map(|name| style.link(name, &path(&["processes", name]))).collect::<Vec<_>>()
+            .join(style.t.action_comma()),
     };
     OperatorRights |rights, style| describe_rights(style.t, &Rights::parse(rights));
     Details |text, style| if text.is_empty() { String::new() } else { style.t.action_details(style.escape(text)) };
@@ -200,7 +210,8 @@ impl Render for Channel {
 
 impl Render for Device {
     fn render(&self, style: Style) -> String {
-        u32::try_from(self.0).map_or_else(|_| style.t.action_all_devices().to_owned(), |flag| device_name(style.t, flag))
+        u32::try_from(self.0)
+            .map_or_else(|_| style.t.action_all_devices().to_owned(), |flag| device_name(style.t, flag))
     }
 }
 
@@ -213,7 +224,9 @@ pub(super) fn term_from_form(form: &PostedForm) -> RestrictionTerms {
 impl Render for RestrictionTerms {
     fn render(&self, style: Style) -> String {
         let mut text = String::new();
-        text.extend((self.seconds > 0).then(|| style.t.action_duration(style.t.duration(self.seconds.saturating_mul(1_000)))));
+        text.extend(
+            (self.seconds > 0).then(|| style.t.action_duration(style.t.duration(self.seconds.saturating_mul(1_000)))),
+        );
         text.extend((!self.reason.is_empty()).then(|| style.t.action_because(style.escape(&self.reason))));
         text
     }
@@ -245,12 +258,18 @@ mod tests {
         let ban = Action::Ban { user: "eve".into(), term: RestrictionTerms { seconds: 86_400, reason: "spam".into() } };
         assert_eq!(describe_action(&ban, Lang::English), "banned eve for 24 h, because: spam");
         assert_eq!(describe_action(&ban, Lang::Chinese), "封禁 eve，时长 24 小时，原因：spam");
-        assert_eq!(action_html(&ban, Lang::English), "banned <a href=\"/web/users/eve\"><bdi>eve</bdi></a> for 24 h, because: spam");
+        assert_eq!(
+            action_html(&ban, Lang::English),
+            "banned <a href=\"/web/users/eve\"><bdi>eve</bdi></a> for 24 h, because: spam"
+        );
         let created = Action::MakeOperator { name: "carl".into(), rights: "*:r,people:rw,texts:none".into() };
         assert_eq!(describe_action(&created, Lang::English), "made carl an operator: people; reads no messages");
         let channel = Channel { id: "berlin-football".into(), r#type: 2 };
         let deleted = Action::DeleteMessage { seq: "73".into(), sender: "viktor.graf".into(), channel, id: "5".into() };
-        assert_eq!(describe_action(&deleted, Lang::English), "deleted message 73 of viktor.graf in berlin-football (5)");
+        assert_eq!(
+            describe_action(&deleted, Lang::English),
+            "deleted message 73 of viktor.graf in berlin-football (5)"
+        );
         assert!(action_html(&deleted, Lang::English).ends_with("<bdi>berlin-football</bdi></a>"));
         assert_eq!(
             describe_action(&Action::LogOut { user: "ann".into(), device: Device(-1) }, Lang::English),
@@ -262,10 +281,16 @@ mod tests {
     fn untrusted_names_are_escaped() {
         let hostile = "<img src=x>\"'&\u{202E}";
         let uids: Vec<String> = (0..NAMES_MAX + 5).map(|n| format!("{hostile}{n}")).collect();
-        let action =
-            Action::AddTo { list: "denied".into(), channel: Channel { id: hostile.into(), r#type: 4 }, users: Users::from_uids(&uids) };
+        let action = Action::AddTo {
+            list: "denied".into(),
+            channel: Channel { id: hostile.into(), r#type: 4 },
+            users: Users::from_uids(&uids),
+        };
         let html = action_html(&action, Lang::English);
-        assert!(!html.contains("<img") && !html.contains('\u{202E}') && html.contains(" and 5 more to the deny list of "), "{html}");
+        assert!(
+            !html.contains("<img") && !html.contains('\u{202E}') && html.contains(" and 5 more to the deny list of "),
+            "{html}"
+        );
         let mute = Action::Mute { user: "a".into(), term: RestrictionTerms { seconds: 0, reason: hostile.into() } };
         assert!(!action_html(&mute, Lang::English).contains("<img"));
     }

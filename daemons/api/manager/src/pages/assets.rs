@@ -1,4 +1,5 @@
-//! Static files of the pages, embedded in the program. Their URLs change with their content, so browsers may cache them for ever.
+//! Static files of the pages, embedded in the program. Their URLs change with their content, so browsers may cache them
+//! for ever.
 
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
@@ -15,7 +16,8 @@ pub struct Asset {
 
 impl Asset {
     pub fn to_response(&self) -> Response {
-        let headers = [(header::CONTENT_TYPE, self.content_type), (header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
+        let headers =
+            [(header::CONTENT_TYPE, self.content_type), (header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
         (headers, self.bytes).into_response()
     }
 }

@@ -1,4 +1,5 @@
-//! `/web/ledger`: the audit log. Shows all changes by operators and backends, and the `wkctl` commands of the last week.
+//! `/web/ledger`: the audit log. Shows all changes by operators and backends, and the `wkctl` commands of the last
+//! week.
 
 use std::fmt::Write as _;
 
@@ -31,7 +32,8 @@ texts! {
     audit_one = "1 change in the last 24 hours", "过去 24 小时有 1 项更改";
     audit_many(count) = "{count} changes in the last 24 hours", "过去 24 小时有 {count} 项更改";
     audit_found = "Changes with this text", "包含该文本的更改";
-    audit_lead = "Operators and backends: bans, deletions, texts that were shown, settings, sign-ins.", "操作员与业务后端：封禁、删除、查看内容、设置、登录。";
+    audit_lead = "Operators and backends: bans, deletions, texts that were shown, settings, sign-ins.",
+        "操作员与业务后端：封禁、删除、查看内容、设置、登录。";
     audit_search = "Person, user or channel", "操作者、用户、频道或更改";
     audit_find = "Find", "查找";
     audit_empty = "There is nothing here", "没有记录";
@@ -76,7 +78,8 @@ impl AuditRow {
     }
 }
 
-/// Start of a page. The page begins at the time `at_ms`, and skips the first `skip` entries of that millisecond, which earlier pages have shown.
+/// Start of a page. The page begins at the time `at_ms`, and skips the first `skip` entries of that millisecond, which
+/// earlier pages have shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Cursor {
     at_ms: i64,
@@ -86,7 +89,8 @@ struct Cursor {
 impl Cursor {
     const NEWEST: Self = Self { at_ms: i64::MAX, skip: 0 };
 
-    /// Parses the position in a URL. URLs from earlier releases contain only a time; the page then shows the entries older than that time.
+    /// Parses the position in a URL. URLs from earlier releases contain only a time; the page then shows the entries
+    /// older than that time.
     fn parse(text: &str) -> Self {
         let cursor = match text.split_once('.') {
             Some((at_ms, skip)) => at_ms.parse().ok().zip(skip.parse().ok()),
@@ -156,9 +160,11 @@ async fn read_entries(pages: &Pages, ctx: &PageContext, cursor: Cursor, limit: u
         .filter(|entry| entry.at_ms < before_ms && entry_matches(t, entry, &text));
     let mut entries: Vec<Entry> = commands.collect();
     entries.extend(
-        tokio::task::spawn_blocking(move || audit_log.read(|entry| entry_matches(t, entry, &text), before_ms, read_limit))
-            .await
-            .unwrap_or_default(),
+        tokio::task::spawn_blocking(move || {
+            audit_log.read(|entry| entry_matches(t, entry, &text), before_ms, read_limit)
+        })
+        .await
+        .unwrap_or_default(),
     );
     cursor.take_page(entries, limit)
 }
@@ -173,18 +179,29 @@ fn entry_matches(t: Lang, entry: &Entry, text: &str) -> bool {
     entry.contains_text(text) || describe_entry(t, entry).to_lowercase().contains(text)
 }
 
-/// Creates an entry for a `wkctl` command that the supervisor has recorded. Returns `None` for other events, including commands sent from the
-/// manager's pages: those are already in the audit log.
+/// Creates an entry for a `wkctl` command that the supervisor has recorded. Returns `None` for other events, including
+/// commands sent from the manager's pages: those are already in the audit log.
 fn entry_from_command(t: Lang, event: &Event) -> Option<Entry> {
-    let Some(Author::Program(actor)) = Author::parse(&event.actor).filter(|_| event.kind != "state") else { return None };
+    let Some(Author::Program(actor)) = Author::parse(&event.actor).filter(|_| event.kind != "state") else {
+        return None;
+    };
     let (action, result) = commands::action_from_event(t, event);
-    Some(Entry { at_ms: event.wall_ms, who: actor, what: action_text::in_english(&action), result, action: Some(action) })
+    Some(Entry {
+        at_ms: event.wall_ms,
+        who: actor,
+        what: action_text::in_english(&action),
+        result,
+        action: Some(action),
+    })
 }
 
 async fn download_csv(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let entries = read_entries(&pages, &ctx, Cursor::NEWEST, CSV_ROWS_MAX).await;
     let disposition = format!("attachment; filename=\"wukongim-{}-changes.csv\"", ctx.serving_node);
-    ([(header::CONTENT_TYPE, "text/csv; charset=utf-8".to_owned()), (header::CONTENT_DISPOSITION, disposition)], to_csv(&entries))
+    (
+        [(header::CONTENT_TYPE, "text/csv; charset=utf-8".to_owned()), (header::CONTENT_DISPOSITION, disposition)],
+        to_csv(&entries),
+    )
         .into_response()
 }
 
@@ -198,7 +215,8 @@ fn to_csv(entries: &[Entry]) -> String {
     csv
 }
 
-/// Quotes a CSV cell. Puts `'` before a text that a spreadsheet would run as a formula, because names come from untrusted users.
+/// Quotes a CSV cell. Puts `'` before a text that a spreadsheet would run as a formula, because names come from
+/// untrusted users.
 fn csv_cell(text: &str) -> String {
     let prefix = if text.starts_with(['=', '+', '-', '@', '\t', '\r']) { "'" } else { "" };
     format!("\"{prefix}{}\"", text.replace('"', "\"\""))
@@ -212,7 +230,8 @@ mod tests {
 
     #[test]
     fn paging_keeps_entries_of_the_same_millisecond() {
-        let entry = |n: i64| Entry { at_ms: if (3..20).contains(&n) { 3 } else { n }, what: n.to_string(), ..Entry::default() };
+        let entry =
+            |n: i64| Entry { at_ms: if (3..20).contains(&n) { 3 } else { n }, what: n.to_string(), ..Entry::default() };
         let all: Vec<Entry> = (0..25).rev().map(entry).collect();
         let (mut cursor, mut listed) = (Cursor::NEWEST, Vec::new());
         loop {
@@ -231,27 +250,48 @@ mod tests {
 
     #[test]
     fn search_matches_the_translated_text() {
-        let action = Action::Ban { user: "Eve".into(), term: RestrictionTerms { seconds: 86_400, ..RestrictionTerms::default() } };
-        let entry = Entry { who: "ann".into(), what: action_text::in_english(&action), action: Some(action), ..Entry::default() };
+        let action = Action::Ban {
+            user: "Eve".into(),
+            term: RestrictionTerms { seconds: 86_400, ..RestrictionTerms::default() },
+        };
+        let entry = Entry {
+            who: "ann".into(),
+            what: action_text::in_english(&action),
+            action: Some(action),
+            ..Entry::default()
+        };
         let found = |t, text| entry_matches(t, &entry, text);
         assert!(["封禁", "封禁 eve", "24 小时", "banned eve", "ann", ""].iter().all(|text| found(Lang::Chinese, text)));
         // An entry written by another release, whose action is unknown here.
-        assert_eq!(describe_entry(Lang::Chinese, &Entry { what: "praised eve".into(), ..Entry::default() }), "praised eve");
+        assert_eq!(
+            describe_entry(Lang::Chinese, &Entry { what: "praised eve".into(), ..Entry::default() }),
+            "praised eve"
+        );
         assert!(!found(Lang::Chinese, "禁言") && !found(Lang::English, "封禁") && found(Lang::English, "banned eve"));
     }
 
     #[test]
     fn csv_quotes_cells_and_defuses_formulas() {
         let entry = Entry { at_ms: 1_500, who: "ann".into(), what: "=1+1 \"x\", y".into(), ..Entry::default() };
-        assert_eq!(to_csv(&[entry]), "\u{feff}time,who,what,result\r\n1970-01-01T00:00:01.5Z,\"ann\",\"'=1+1 \"\"x\"\", y\",\"\"\r\n");
+        assert_eq!(
+            to_csv(&[entry]),
+            "\u{feff}time,who,what,result\r\n1970-01-01T00:00:01.5Z,\"ann\",\"'=1+1 \"\"x\"\", y\",\"\"\r\n"
+        );
     }
 
     #[test]
     fn wkctl_commands_are_listed_with_their_user() {
-        let event =
-            |actor: &str, kind: &str| Event { actor: actor.into(), kind: kind.into(), text: "restart api".into(), ..Event::default() };
-        let restart =
-            Event { cause: "restart".into(), text: "operation 4: restart api".into(), ..event("uid 0 pid 27 wkctl", "operation") };
+        let event = |actor: &str, kind: &str| Event {
+            actor: actor.into(),
+            kind: kind.into(),
+            text: "restart api".into(),
+            ..Event::default()
+        };
+        let restart = Event {
+            cause: "restart".into(),
+            text: "operation 4: restart api".into(),
+            ..event("uid 0 pid 27 wkctl", "operation")
+        };
         let entry = entry_from_command(Lang::Chinese, &restart).unwrap();
         assert_eq!((entry.who.as_str(), describe_entry(Lang::Chinese, &entry).as_str()), ("uid 0, wkctl", "重启 api"));
         let is_none = |actor, kind| entry_from_command(Lang::English, &event(actor, kind)).is_none();
@@ -261,7 +301,13 @@ mod tests {
 
     #[test]
     fn results_are_translated() {
-        let entry = || Entry { at_ms: 1, who: "ann".into(), what: String::new(), result: "5 dead letters".into(), action: None };
+        let entry = || Entry {
+            at_ms: 1,
+            who: "ann".into(),
+            what: String::new(),
+            result: "5 dead letters".into(),
+            action: None,
+        };
         assert_eq!(AuditRow::new(Lang::Chinese, entry()).result, "5 条死信");
         assert_eq!(AuditRow::new(Lang::English, entry()).result, "5 dead letters");
     }

@@ -1,6 +1,7 @@
 //! Channels: the list, and for each channel its members and messages (`docs/manager.md`).
 //!
-//! [`list`] searches channels, [`detail`] shows a channel, [`forms`] changes it. [`name`] and [`message_rows`] format names and messages, without I/O.
+//! [`list`] searches channels, [`detail`] shows a channel, [`forms`] changes it. [`name`] and [`message_rows`] format
+//! names and messages, without I/O.
 
 mod detail;
 mod forms;
@@ -48,7 +49,8 @@ impl PageUrl {
         self.params.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 
-    /// Returns the URL with this parameter changed, or removed if `value` is empty. Following the link closes any open dialog (`ask`).
+    /// Returns the URL with this parameter changed, or removed if `value` is empty. Following the link closes any open
+    /// dialog (`ask`).
     fn with_param(&self, name: &str, value: &str) -> String {
         let unchanged = self.params.iter().filter(|(key, value)| !value.is_empty() && key != name && key != "ask");
         let changed = (!value.is_empty()).then_some((name, value));
@@ -59,8 +61,11 @@ impl PageUrl {
 
     /// Returns the URL of the first page of another user list of this channel.
     fn with_list(&self, name: &str) -> String {
-        Self { path: self.path.clone(), params: self.params.iter().filter(|(key, _)| key != "after").cloned().collect() }
-            .with_param("list", name)
+        Self {
+            path: self.path.clone(),
+            params: self.params.iter().filter(|(key, _)| key != "after").cloned().collect(),
+        }
+        .with_param("list", name)
     }
 
     /// Returns the URL with the list starting at the member in the search field. `None`: the field is empty.
@@ -75,7 +80,8 @@ impl PageUrl {
         self.get("ask").split(' ').next().unwrap_or_default()
     }
 
-    /// Returns the argument of the open dialog, such as a uid. If the dialog is reopened after invalid input, this is the operator's earlier choice.
+    /// Returns the argument of the open dialog, such as a uid. If the dialog is reopened after invalid input, this is
+    /// the operator's earlier choice.
     fn dialog_arg(&self) -> &str {
         self.get("ask").split_once(' ').map_or("", |(_, arg)| arg)
     }
@@ -98,16 +104,28 @@ mod tests {
     #[test]
     fn links_preserve_other_query_parameters() {
         let pair = |key: &str, value: &str| (key.to_owned(), value.to_owned());
-        let url = PageUrl { path: "/web/channels".into(), params: vec![pair("q", "a&b"), pair("type", ""), pair("ask", "new")] };
+        let url = PageUrl {
+            path: "/web/channels".into(),
+            params: vec![pair("q", "a&b"), pair("type", ""), pair("ask", "new")],
+        };
         assert_eq!((url.get("q"), url.get("none")), ("a&b", ""));
         assert_eq!(url.with_param("after", "é"), "/web/channels?q=a%26b&after=%C3%A9");
         assert_eq!(url.with_param("ask", "ban"), "/web/channels?q=a%26b&ask=ban");
         let dialog_url = url.open_dialog("remove", "a b");
         assert_eq!(dialog_url, "/web/channels?q=a%26b&ask=remove+a+b");
         let with_dialog = PageUrl { path: String::new(), params: vec![pair("ask", "remove a b")] };
-        assert_eq!((with_dialog.dialog(), with_dialog.dialog_arg(), url.dialog(), url.dialog_arg()), ("remove", "a b", "new", ""));
+        assert_eq!(
+            (with_dialog.dialog(), with_dialog.dialog_arg(), url.dialog(), url.dialog_arg()),
+            ("remove", "a b", "new", "")
+        );
         let member = PageUrl { path: "/c".into(), params: vec![pair("list", "denied"), pair("member", " b ")] };
-        assert_eq!((member.jump_to_member().as_deref(), url.jump_to_member()), (Some("/c?list=denied&after=a%F4%8F%BF%BF"), None));
-        assert_eq!((url.with_param("q", ""), url.close_dialog()), ("/web/channels".into(), "/web/channels?q=a%26b".into()));
+        assert_eq!(
+            (member.jump_to_member().as_deref(), url.jump_to_member()),
+            (Some("/c?list=denied&after=a%F4%8F%BF%BF"), None)
+        );
+        assert_eq!(
+            (url.with_param("q", ""), url.close_dialog()),
+            ("/web/channels".into(), "/web/channels?q=a%26b".into())
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Charts drawn by the server. Positions on the time axis are percentages of the width, and lines are drawn in an SVG that stretches. So charts fit
-//! any window without a script or an inline style.
+//! Charts drawn by the server. Positions on the time axis are percentages of the width, and lines are drawn in an SVG
+//! that stretches. So charts fit any window without a script or an inline style.
 
 use std::fmt::Write as _;
 
@@ -64,7 +64,8 @@ impl Axis {
         Self { from_ms: to_ms - span.duration_ms(), to_ms }
     }
 
-    /// Creates an axis that ends at `to_ms` and begins with the first value. `data_age_ms` is the age of that value at `to_ms`.
+    /// Creates an axis that ends at `to_ms` and begins with the first value. `data_age_ms` is the age of that value at
+    /// `to_ms`.
     pub(crate) fn from_first_value(span: Span, to_ms: i64, data_age_ms: i64) -> Self {
         Self { from_ms: to_ms - data_age_ms.clamp(SPAN_MS_MIN, span.duration_ms()), to_ms }
     }
@@ -89,7 +90,8 @@ impl Axis {
         *ms > self.to_ms - self.duration_ms() / 2
     }
 
-    /// Returns whether a time is so near to the end that its label does not fit on a phone: `07:50 PM` is wider than `19:50`.
+    /// Returns whether a time is so near to the end that its label does not fit on a phone: `07:50 PM` is wider than
+    /// `19:50`.
     pub(crate) fn is_near_end(&self, ms: &i64) -> bool {
         *ms > self.to_ms - self.duration_ms() / 5
     }
@@ -98,11 +100,15 @@ impl Axis {
         TICK_INTERVALS_MS.into_iter().find(|tick| self.duration_ms() <= TICKS_MAX * tick).unwrap_or(DAY_MS)
     }
 
-    /// Returns a time as markup for the script: the day if grid lines are days apart, else the time of day. There is no room for both.
+    /// Returns a time as markup for the script: the day if grid lines are days apart, else the time of day. There is no
+    /// room for both.
     pub(crate) fn label(&self, ms: &i64) -> String {
         let timestamp = rfc3339(*ms);
-        let (granularity, text) =
-            if self.tick_interval_ms() == DAY_MS { ("days", timestamp.get(5..10)) } else { ("hour", timestamp.get(11..16)) };
+        let (granularity, text) = if self.tick_interval_ms() == DAY_MS {
+            ("days", timestamp.get(5..10))
+        } else {
+            ("hour", timestamp.get(11..16))
+        };
         format!("<time datetime=\"{timestamp}\" data-of=\"{granularity}\">{} UTC</time>", text.unwrap_or_default())
     }
 
@@ -111,7 +117,8 @@ impl Axis {
         let (tick, to) = (self.tick_interval_ms(), self.to_ms);
         let first = (self.from_ms.div_euclid(tick) + 1) * tick;
         // A label at the very end would not fit into the chart.
-        std::iter::successors(Some(first), move |tick_ms| Some(tick_ms + tick)).take_while(move |tick_ms| *tick_ms < to - tick / 2)
+        std::iter::successors(Some(first), move |tick_ms| Some(tick_ms + tick))
+            .take_while(move |tick_ms| *tick_ms < to - tick / 2)
     }
 }
 
@@ -171,7 +178,8 @@ impl ChartLine {
 
     /// Draws values with room for a line of text above the highest one. `format_value` creates the text for each value.
     pub(crate) fn auto_scaled(values: &[f32], format_value: impl Fn(f32) -> String) -> Self {
-        let labels: Vec<String> = values.iter().map(|value| if value.is_nan() { String::new() } else { format_value(*value) }).collect();
+        let labels: Vec<String> =
+            values.iter().map(|value| if value.is_nan() { String::new() } else { format_value(*value) }).collect();
         let max = values.iter().copied().fold(0.0, f32::max);
         Self {
             tooltips: labels.join("|"),
@@ -192,7 +200,9 @@ mod tests {
 
     #[test]
     fn parses_span_from_query() {
-        for (query, span) in [("", Span::Hour), ("parts=past&span=7d", Span::Week), ("span=6h", Span::SixHours), ("span=9y", Span::Hour)] {
+        for (query, span) in
+            [("", Span::Hour), ("parts=past&span=7d", Span::Week), ("span=6h", Span::SixHours), ("span=9y", Span::Hour)]
+        {
             assert_eq!(Span::from_query(query), span, "{query}");
         }
     }
@@ -205,15 +215,22 @@ mod tests {
         assert_eq!(axis.width(&0, &(axis.from_ms + 36_000)), "1.00%");
         let ticks: Vec<_> = axis.ticks().map(|tick_ms| tick_ms / 60_000).collect();
         assert_eq!(ticks, [550, 560, 570, 580, 590]);
-        let labelled: Vec<_> = axis.ticks().filter(|tick_ms| !axis.is_near_end(tick_ms)).map(|tick_ms| tick_ms / 60_000).collect();
+        let labelled: Vec<_> =
+            axis.ticks().filter(|tick_ms| !axis.is_near_end(tick_ms)).map(|tick_ms| tick_ms / 60_000).collect();
         assert_eq!(labelled, [550, 560, 570, 580], "the label of the last one would begin 11 minutes before the end");
-        assert!(axis.label(&0).contains(">00:00 UTC<") && Axis::new(Span::Week, 0).label(&0).contains("\"days\">01-01 UTC<"));
+        assert!(
+            axis.label(&0).contains(">00:00 UTC<")
+                && Axis::new(Span::Week, 0).label(&0).contains("\"days\">01-01 UTC<")
+        );
     }
 
     #[test]
     fn axis_shrinks_to_the_available_history() {
         let axis = |data_age_ms| Axis::from_first_value(Span::Week, 8 * DAY_MS, data_age_ms);
-        assert_eq!([0, 3_600_000, i64::MAX].map(|age_ms| axis(age_ms).duration_ms()), [SPAN_MS_MIN, 3_600_000, 7 * DAY_MS]);
+        assert_eq!(
+            [0, 3_600_000, i64::MAX].map(|age_ms| axis(age_ms).duration_ms()),
+            [SPAN_MS_MIN, 3_600_000, 7 * DAY_MS]
+        );
         assert_eq!([0, 3_600_000, 20 * 3_600_000].map(|age_ms| axis(age_ms).ticks().count()), [1, 5, 4]);
         assert!(axis(3_600_000).label(&0).contains("hour"));
     }

@@ -1,4 +1,5 @@
-//! `/web/cluster`: whether all replicas are complete, and which node leads. The page is read-only; nodes are changed with `wkctl nodes`.
+//! `/web/cluster`: whether all replicas are complete, and which node leads. The page is read-only; nodes are changed
+//! with `wkctl nodes`.
 
 mod replication;
 
@@ -24,24 +25,30 @@ use replication::{Health, Log, LogKind, Replication};
 
 texts! {
     cluster_single_node = "One node: there is no second copy", "单节点：没有第二份副本";
-    cluster_single_node_lead = "A crash or a power cut loses nothing that was acknowledged. If the disk fails, everything that is not in a backup is lost.",
+    cluster_single_node_lead = "A crash or a power cut loses nothing that was acknowledged. If the disk fails, \
+        everything that is not in a backup is lost.",
         "崩溃或断电不会丢失已确认的数据；磁盘损坏则会丢失未备份的一切。";
     cluster_in_sync(nodes) = "All copies are whole on {nodes} nodes", "{nodes} 个节点上的副本全部完整";
     cluster_behind(nodes) = "A copy is behind on node {nodes}", "节点 {nodes} 上的副本落后";
-    cluster_behind_lead = "Messages go on, and the copy catches up by itself. If it does not, look at the disk and the network of that node.",
+    cluster_behind_lead = "Messages go on, and the copy catches up by itself. If it does not, look at the disk and the \
+        network of that node.",
         "消息照常收发，副本会自行追上。若长时间未追上，请检查该节点的磁盘和网络。";
-    cluster_leaderless(logs, total) = "{logs} of {total} logs have no leader: writes to them wait", "{total} 个日志中有 {logs} 个没有领导者：相关写入正在等待";
+    cluster_leaderless(logs, total) = "{logs} of {total} logs have no leader: writes to them wait",
+        "{total} 个日志中有 {logs} 个没有领导者：相关写入正在等待";
     cluster_leaderless_lead = "Nodes choose a new leader within seconds. If they do not, start those that are away.",
         "节点会在数秒内选出新的领导者。若未选出，请启动已离开的节点。";
     cluster_unavailable = "The state of the cluster is not known now", "暂时无法得知集群状态";
-    cluster_unavailable_lead = "Its daemon does not answer. Messages wait, and go on when it is back.", "集群进程没有应答。消息会等待，恢复后继续。";
+    cluster_unavailable_lead = "Its daemon does not answer. Messages wait, and go on when it is back.",
+        "集群进程没有应答。消息会等待，恢复后继续。";
     cluster_see_why = "Why is it away?", "查看原因";
     cluster_backup = "Backup", "备份";
-    cluster_backup_help = "This writes everything into one file while clients go on. wkctl restore FILE brings it back, into an empty folder.",
+    cluster_backup_help = "This writes everything into one file while clients go on. wkctl restore FILE brings it \
+        back, into an empty folder.",
         "以下命令将全部数据写入一个文件，客户端不受影响。用 wkctl restore FILE 可恢复到空文件夹。";
     no_backup = "There is no backup yet", "尚无备份";
     last_backup_age(time) = "The last backup was made {time} ago", "上次备份于 {time}前";
-    cluster_add_nodes_help = "With two more nodes any one of the three may fail, and nothing is lost. How: docs/cluster.md, \"From one node to three\".",
+    cluster_add_nodes_help = "With two more nodes any one of the three may fail, and nothing is lost. How: \
+        docs/cluster.md, \"From one node to three\".",
         "再增加两个节点后，三个节点中任何一个故障都不会丢失数据。方法见 docs/cluster.md。";
     cluster_nodes = "Nodes", "节点";
     cluster_this_node = "you are here", "当前所在";
@@ -116,8 +123,11 @@ impl ClusterPage<'_> {
 
 async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let (t, monitor) = (ctx.t, &pages.monitor);
-    let (groups, nodes, clients) =
-        tokio::join!(timeout(PAGE_DEADLINE, monitor.raft_groups()), timeout(PAGE_DEADLINE, monitor.nodes()), count_clients(&pages));
+    let (groups, nodes, clients) = tokio::join!(
+        timeout(PAGE_DEADLINE, monitor.raft_groups()),
+        timeout(PAGE_DEADLINE, monitor.nodes()),
+        count_clients(&pages)
+    );
     let nodes = nodes.ok().and_then(Result::ok).unwrap_or_default();
     let reply = groups.ok().and_then(Result::ok);
     let replication = reply.as_ref().map(Replication::from_status);
@@ -143,7 +153,9 @@ async fn count_clients(pages: &Pages) -> BTreeMap<u32, u64> {
     let (node_table, mut clients) = (pages.node_table.get(), BTreeMap::new());
     for reply in replies.ok().and_then(Result::ok).unwrap_or_default() {
         let incarnation = reply.traffic.map(|traffic| traffic.incarnation);
-        if let Some((address, _)) = node_table.rows_on_all_nodes(Daemon::Gateway).find(|(_, row)| Some(row.incarnation) == incarnation) {
+        if let Some((address, _)) =
+            node_table.rows_on_all_nodes(Daemon::Gateway).find(|(_, row)| Some(row.incarnation) == incarnation)
+        {
             let node = if address.is_local() { pages.config.node } else { address.node() };
             *clients.entry(node.0.into()).or_default() += u64::from(reply.total);
         }
@@ -157,24 +169,34 @@ pub(super) fn describe_last_backup(t: Lang, backup_ms: u64, now_ms: i64) -> Stri
     if backup_ms == 0 { t.no_backup().into() } else { t.last_backup_age(t.duration(age_ms)) }
 }
 
-/// Returns the heading, the explanation or advice below it, and the CSS class for both. A problem of a node has the same text as on other pages.
+/// Returns the heading, the explanation or advice below it, and the CSS class for both. A problem of a node has the
+/// same text as on other pages.
 fn heading(t: Lang, replication: Option<&Replication>, nodes: &pb::NodesReply) -> (String, String, &'static str) {
     let Some(replication) = replication else {
         return (t.cluster_unavailable().into(), t.cluster_unavailable_lead().into(), css_class(Health::Leaderless));
     };
     let problem = node_problems::list_problems(t, nodes).into_iter().next();
     let (title, lead) = match (replication.health, problem) {
-        (Health::Leaderless, _) => {
-            (t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()), t.cluster_leaderless_lead().into())
+        (Health::Leaderless, _) => (
+            t.cluster_leaderless(replication.count_logs(Health::Leaderless), replication.logs.len()),
+            t.cluster_leaderless_lead().into(),
+        ),
+        (_, Some(problem)) => {
+            return (problem.title, problem.text, if nodes.nothing_stored.is_empty() { "warn" } else { "bad" });
         }
-        (_, Some(problem)) => return (problem.title, problem.text, if nodes.nothing_stored.is_empty() { "warn" } else { "bad" }),
         _ if replication.is_single_node() => (t.cluster_single_node().into(), t.cluster_single_node_lead().into()),
         (Health::Behind, None) => {
             let max_lag = replication.nodes.iter().map(|node| node.lag).max().unwrap_or(0);
             let ids = replication.nodes.iter().filter(|node| node.lag == max_lag).map(|node| node.id.to_string());
             (t.cluster_behind(ids.collect::<Vec<_>>().join(", ")), t.cluster_behind_lead().into())
         }
-        _ => return (t.cluster_in_sync(replication.nodes.len()), node_problems::describe_tolerance(t, nodes), css_class(Health::InSync)),
+        _ => {
+            return (
+                t.cluster_in_sync(replication.nodes.len()),
+                node_problems::describe_tolerance(t, nodes),
+                css_class(Health::InSync),
+            );
+        }
     };
     (title, lead, css_class(replication.health))
 }
@@ -243,9 +265,14 @@ mod tests {
         let node_down = pb::Trouble { node: 3, kind: pb::TroubleKind::Away.into(), text: "is away".into() };
         let degraded = pb::NodesReply { node: 1, home: 1, troubles: vec![node_down], ..Default::default() };
         let healthy = pb::NodesReply { node: 1, home: 1, may_fail: 1, ..Default::default() };
-        let heading = |entries, nodes| heading(EN, Some(&Replication::from_status(&replication::tests::three_nodes(entries, 10))), nodes);
+        let heading = |entries, nodes| {
+            heading(EN, Some(&Replication::from_status(&replication::tests::three_nodes(entries, 10))), nodes)
+        };
         let (title, lead, class) = heading(5_000, &healthy);
-        assert_eq!((&*title, &*lead, class), ("All copies are whole on 3 nodes", "Messages go on, and one node may fail.", ""));
+        assert_eq!(
+            (&*title, &*lead, class),
+            ("All copies are whole on 3 nodes", "Messages go on, and one node may fail.", "")
+        );
         assert_eq!(heading(10, &healthy).0, "A copy is behind on node 3");
         assert_eq!((&*heading(10, &degraded).0, heading(10, &degraded).2), ("Node 3 is away", "warn"));
     }

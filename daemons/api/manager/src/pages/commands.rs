@@ -1,6 +1,7 @@
 //! Converts commands to the supervisor into [`Action`]s, which can be shown in each language. Does no I/O.
 //!
-//! The supervisor records the commands that it receives as events with English texts (`supervisor/src/engine/command.rs`).
+//! The supervisor records the commands that it receives as events with English texts
+//! (`supervisor/src/engine/command.rs`).
 
 use wk_business::actions::{Action, Details};
 use wk_proto::supervisor::v1::Event;
@@ -21,8 +22,8 @@ pub(super) enum Author {
 }
 
 impl Author {
-    /// Reads an actor such as `uid 0 pid 27 wkctl`, or `ann, uid 0 pid 31 wk-api`. The pid is left out, because that process has ended. Returns
-    /// `None` if the node itself gave the command.
+    /// Reads an actor such as `uid 0 pid 27 wkctl`, or `ann, uid 0 pid 31 wk-api`. The pid is left out, because that
+    /// process has ended. Returns `None` if the node itself gave the command.
     pub(super) fn parse(actor: &str) -> Option<Self> {
         let (user, program) = actor.rsplit_once(" pid ")?;
         Some(match user.rsplit_once(", uid ") {
@@ -67,7 +68,10 @@ fn process_action(t: Lang, event: &Event) -> Option<(Action, String)> {
                 let (level, rest) = text.strip_prefix("log level ")?.split_once(" for ")?;
                 let names = rest.split_once(": ")?.1;
                 let (names, failed) = names.split_once("; ").unwrap_or((names, ""));
-                return Some((Action::SetLogLevel { level: level.into(), process: names.into() }, translate_parts(t, failed)));
+                return Some((
+                    Action::SetLogLevel { level: level.into(), process: names.into() },
+                    translate_parts(t, failed),
+                ));
             }
         },
     };
@@ -98,7 +102,13 @@ mod tests {
     #[test]
     fn every_command_is_described_in_both_languages() {
         for (kind, cause, text, english, chinese) in [
-            ("operation", "restart", "operation 4: restart api, gateway", "restarted api, gateway", "重启 api、gateway"),
+            (
+                "operation",
+                "restart",
+                "operation 4: restart api, gateway",
+                "restarted api, gateway",
+                "重启 api、gateway",
+            ),
             ("operation", "stop", "operation 4: stop everything", "stopped everything", "停止 全部进程"),
             ("operation", "start", "operation 4: start api", "started api", "启动 api"),
             ("operation", "roll", "operation 4: roll everything", "rolled everything", "逐个替换 全部进程"),
@@ -121,9 +131,21 @@ mod tests {
                 "set the log level of api@0 to debug",
                 "将 api@0 的日志级别设为 debug",
             ),
-            ("command", "supervisor", "exchange of the supervisor's binary", "replaced the supervisor", "更换 supervisor"),
+            (
+                "command",
+                "supervisor",
+                "exchange of the supervisor's binary",
+                "replaced the supervisor",
+                "更换 supervisor",
+            ),
         ] {
-            let event = Event { kind: kind.into(), cause: cause.into(), text: text.into(), instance: "api@0".into(), ..Event::default() };
+            let event = Event {
+                kind: kind.into(),
+                cause: cause.into(),
+                text: text.into(),
+                instance: "api@0".into(),
+                ..Event::default()
+            };
             let (action, result) = action_from_event(Lang::Chinese, &event);
             assert_eq!(
                 (describe_action(&action, Lang::English), describe_action(&action, Lang::Chinese)),
@@ -146,7 +168,10 @@ mod tests {
             translated("reload", "3 keys hold at once; pending restart: gateway"),
             row("重新读取配置", "3 项配置已生效；等待重启：gateway")
         );
-        assert_eq!(translated("command", "operation 5 cancelled: it had not begun"), row("中止正在执行的操作", "尚未开始"));
+        assert_eq!(
+            translated("command", "operation 5 cancelled: it had not begun"),
+            row("中止正在执行的操作", "尚未开始")
+        );
         let level = "log level debug for 60 s: api@0; no answer from gateway@0";
         assert_eq!(translated("command", level), row("将 api@0 的日志级别设为 debug", "gateway@0 没有响应"));
         let refused = "Reload needs the role operator, this peer has viewer: ask ben";

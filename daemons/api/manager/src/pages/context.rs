@@ -1,5 +1,5 @@
-//! Request extractors of the pages. Every page handler takes a [`PageContext`]: the signed-in operator with session, language and theme. Every handler that
-//! changes something takes a [`PostedForm`]: a submitted form.
+//! Request extractors of the pages. Every page handler takes a [`PageContext`]: the signed-in operator with session,
+//! language and theme. Every handler that changes something takes a [`PostedForm`]: a submitted form.
 
 use std::net::IpAddr;
 
@@ -23,7 +23,8 @@ use super::lang::Lang;
 use super::{Pages, assets, login, names};
 use crate::limits::FORM_BYTES_MAX;
 
-/// A part of a page that the browser script (`assets/live.js`) polls for updates: its name, and a function that renders it.
+/// A part of a page that the browser script (`assets/live.js`) polls for updates: its name, and a function that renders
+/// it.
 pub type LivePart<'a> = (&'static str, &'a dyn Fn() -> askama::Result<String>);
 
 /// Maximum length of a message to an operator. Unit: characters.
@@ -50,13 +51,25 @@ pub struct RequestInfo {
 impl RequestInfo {
     pub fn from_parts(parts: &Parts, trusted_proxies: &TrustedProxies) -> Self {
         let cookie = |name| cookie(&parts.headers, name).unwrap_or_default();
-        let text = |name: header::HeaderName| parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
+        let text = |name: header::HeaderName| {
+            parts.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+        };
         let theme = ["light", "dark"].into_iter().find(|theme| *theme == cookie("wk_theme")).unwrap_or_default();
-        let t = Lang::parse(&cookie("wk_lang")).or_else(|| Lang::parse(text(header::ACCEPT_LANGUAGE))).unwrap_or(Lang::English);
-        let peer_addr =
-            parts.extensions.get::<axum::extract::ConnectInfo<PeerAddr>>().map_or(IpAddr::from([0, 0, 0, 0]), |info| info.0.0.ip());
+        let t = Lang::parse(&cookie("wk_lang"))
+            .or_else(|| Lang::parse(text(header::ACCEPT_LANGUAGE)))
+            .unwrap_or(Lang::English);
+        let peer_addr = parts
+            .extensions
+            .get::<axum::extract::ConnectInfo<PeerAddr>>()
+            .map_or(IpAddr::from([0, 0, 0, 0]), |info| info.0.0.ip());
         let is_https = trusted_proxies.trusted_header(peer_addr, &parts.headers, "x-forwarded-proto") == "https";
-        Self { t, theme, url: url_without_parts(&parts.uri), is_https, client_ip: trusted_proxies.client_ip(peer_addr, &parts.headers) }
+        Self {
+            t,
+            theme,
+            url: url_without_parts(&parts.uri),
+            is_https,
+            client_ip: trusted_proxies.client_ip(peer_addr, &parts.headers),
+        }
     }
 
     /// Returns the URL of a static file.
@@ -66,7 +79,10 @@ impl RequestInfo {
 
     /// Returns a URL that changes language or colours, and then leads back to this page.
     pub fn preference_url(&self, key: &str, value: &str) -> String {
-        let query = form_urlencoded::Serializer::new(String::new()).append_pair(key, value).append_pair("to", &self.url).finish();
+        let query = form_urlencoded::Serializer::new(String::new())
+            .append_pair(key, value)
+            .append_pair("to", &self.url)
+            .finish();
         format!("/web/look?{query}")
     }
 
@@ -75,7 +91,8 @@ impl RequestInfo {
         if self.theme == "dark" { "light" } else { "dark" }
     }
 
-    /// Returns the name of the session cookie. Over HTTPS it has a prefix that browsers protect. `cookie_suffix`: see `SignIn::cookie_name_suffix`.
+    /// Returns the name of the session cookie. Over HTTPS it has a prefix that browsers protect. `cookie_suffix`: see
+    /// `SignIn::cookie_name_suffix`.
     pub(super) fn session_cookie_name(&self, cookie_suffix: &str) -> String {
         format!("{}_{cookie_suffix}", if self.is_https { "__Host-wk_session" } else { "wk_session" })
     }
@@ -90,7 +107,8 @@ fn url_without_parts(uri: &Uri) -> String {
 
 /// Value of a cookie.
 pub(super) fn cookie(headers: &HeaderMap, name: &str) -> Option<String> {
-    let all = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(';'));
+    let all =
+        headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok()).flat_map(|text| text.split(';'));
     all.filter_map(|pair| pair.trim().split_once('=')).find(|(key, _)| *key == name).map(|(_, value)| value.to_owned())
 }
 
@@ -142,18 +160,28 @@ where
         let sign_in = &pages.sign_in;
         let cookie_suffix = sign_in.cookie_name_suffix();
         let session = cookie(&parts.headers, &request.session_cookie_name(&cookie_suffix));
-        let Some((operator, session)) = session.and_then(|session| Some((sign_in.verify_session(&session)?, session))) else {
-            // If a form was submitted, go to the overview after sign-in, because the form's target cannot be opened as a page.
-            let request = if parts.method == Method::GET { request } else { RequestInfo { url: "/web/".to_owned(), ..request } };
+        let Some((operator, session)) = session.and_then(|session| Some((sign_in.verify_session(&session)?, session)))
+        else {
+            // If a form was submitted, go to the overview after sign-in, because the form's target cannot be opened as
+            // a page.
+            let request =
+                if parts.method == Method::GET { request } else { RequestInfo { url: "/web/".to_owned(), ..request } };
             // On this status, the script loads the whole page again.
-            return Err(if requested.is_some() { StatusCode::UNAUTHORIZED.into_response() } else { login::login_page(&pages, &request) });
+            return Err(if requested.is_some() {
+                StatusCode::UNAUTHORIZED.into_response()
+            } else {
+                login::login_page(&pages, &request)
+            });
         };
         mark_authenticated(&parts.extensions);
-        let cached_tags = parts.headers.get(header::IF_NONE_MATCH).and_then(|tag| tag.to_str().ok()).unwrap_or_default().to_owned();
+        let cached_tags =
+            parts.headers.get(header::IF_NONE_MATCH).and_then(|tag| tag.to_str().ok()).unwrap_or_default().to_owned();
         let flash = cookie(&parts.headers, &format!("wk_said_{cookie_suffix}")).unwrap_or_default();
         let mut flash = form_urlencoded::parse(flash.as_bytes()).into_owned();
-        let (flash, next_step) =
-            (flash.next().map(|(text, _)| text).unwrap_or_default(), flash.next().filter(|(_, href)| href.starts_with("/web/")));
+        let (flash, next_step) = (
+            flash.next().map(|(text, _)| text).unwrap_or_default(),
+            flash.next().filter(|(_, href)| href.starts_with("/web/")),
+        );
         let t = request.t;
         let csrf_token = sign_in.csrf_token(&session);
         let serving_node = pages.config.node.0;
@@ -176,8 +204,8 @@ where
 }
 
 impl PageContext {
-    /// Returns whether the operator may change this kind of thing (`Rights`). Operators without the right see no button. `*` covers everything that
-    /// has no right of its own.
+    /// Returns whether the operator may change this kind of thing (`Rights`). Operators without the right see no
+    /// button. `*` covers everything that has no right of its own.
     pub(crate) fn can_change(&self, resource: &str) -> bool {
         self.operator.rights.can_write(resource)
     }
@@ -229,7 +257,8 @@ impl PageContext {
         }
     }
 
-    /// Returns the whole page, or the requested parts that the browser does not have yet. Each part is in a `<template>` with its tag.
+    /// Returns the whole page, or the requested parts that the browser does not have yet. Each part is in a
+    /// `<template>` with its tag.
     pub(crate) fn render(&self, page: &impl Template, parts: &[LivePart<'_>]) -> Response {
         let Some(requested) = &self.requested_parts else {
             let mut response = html_response(page.render());
@@ -257,8 +286,8 @@ impl PageContext {
         if changed.is_empty() { StatusCode::NOT_MODIFIED.into_response() } else { Html(changed).into_response() }
     }
 
-    /// Sets the status 404 for a page about something that does not exist. Requests for parts keep their status, so that the script keeps polling:
-    /// the object may appear later.
+    /// Sets the status 404 for a page about something that does not exist. Requests for parts keep their status, so
+    /// that the script keeps polling: the object may appear later.
     pub(crate) fn with_not_found(&self, mut response: Response) -> Response {
         if self.is_full_page() && response.status() == StatusCode::OK {
             *response.status_mut() = StatusCode::NOT_FOUND;
@@ -273,7 +302,8 @@ impl PageContext {
 
     /// Redirects to a page, which shows `flash` and a suggested next step: a text and its URL.
     fn redirect_with_next_step(&self, to: &str, flash: &str, next_step: Option<(&str, &str)>) -> Response {
-        // Browsers drop cookies over 4 KB. A character takes up to 12 bytes there, and a URL up to three times its length.
+        // Browsers drop cookies over 4 KB. A character takes up to 12 bytes there, and a URL up to three times its
+        // length.
         let text: String = flash.chars().take(FLASH_CHARS_MAX).collect();
         let mut text: String = form_urlencoded::byte_serialize(text.as_bytes()).collect();
         if let Some((next_step, href)) = next_step.filter(|(_, href)| href.len() <= NEXT_URL_BYTES_MAX) {
@@ -312,13 +342,19 @@ pub(crate) fn datetime_html(ms: i64) -> String {
     format!("<time datetime=\"{timestamp}\" title=\"{timestamp}\">{} UTC</time>", format_minute(ms))
 }
 
-/// Escapes a sentence for a page. Each timestamp in the format of [`format_minute`] that is followed by ` UTC` becomes a [`datetime_html`].
+/// Escapes a sentence for a page. Each timestamp in the format of [`format_minute`] that is followed by ` UTC` becomes
+/// a [`datetime_html`].
 fn markup_times(text: &str) -> String {
     let (mut html, mut parts) = (String::new(), text.split(" UTC").peekable());
     while let Some(part) = parts.next() {
         let is_last = parts.peek().is_none();
-        let found = part.len().checked_sub("2026-11-23 08:39".len()).filter(|_| !is_last).and_then(|at| part.split_at_checked(at));
-        let found = found.and_then(|(before, at)| Some((before, datetime_html(parse_form_time(&at.replace(' ', "T"))?))));
+        let found = part
+            .len()
+            .checked_sub("2026-11-23 08:39".len())
+            .filter(|_| !is_last)
+            .and_then(|at| part.split_at_checked(at));
+        let found =
+            found.and_then(|(before, at)| Some((before, datetime_html(parse_form_time(&at.replace(' ', "T"))?))));
         let (before, end) = found.unwrap_or_else(|| (part, if is_last { "" } else { " UTC" }.to_owned()));
         let Ok(before) = escape(before, Markup);
         html.push_str(&format!("{}{end}", before.0));
@@ -329,7 +365,11 @@ fn markup_times(text: &str) -> String {
 /// Shortens a text so that a message to an operator can quote it. The message is sent in a cookie.
 pub(crate) fn shorten(text: &str) -> String {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    if text.chars().count() <= QUOTE_CHARS_MAX { text } else { text.chars().take(QUOTE_CHARS_MAX - 1).chain(['…']).collect() }
+    if text.chars().count() <= QUOTE_CHARS_MAX {
+        text
+    } else {
+        text.chars().take(QUOTE_CHARS_MAX - 1).chain(['…']).collect()
+    }
 }
 
 /// Redirects to another page of the manager.
@@ -375,19 +415,29 @@ where
     }
 }
 
-/// Returns whether a page of another site sent this request. Browsers send this header only over HTTPS, and old ones never do.
+/// Returns whether a page of another site sent this request. Browsers send this header only over HTTPS, and old ones
+/// never do.
 pub fn is_cross_site(headers: &HeaderMap) -> bool {
     headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none")
 }
 
 /// Reads the fields of a form of at most `bytes_max` bytes.
-pub(super) async fn read_form_fields(body: axum::body::Body, bytes_max: usize) -> Result<Vec<(String, String)>, Response> {
-    let body =
-        timeout(REQUEST_DEADLINE, axum::body::to_bytes(body, bytes_max)).await.map_err(|_| StatusCode::REQUEST_TIMEOUT.into_response())?;
+pub(super) async fn read_form_fields(
+    body: axum::body::Body,
+    bytes_max: usize,
+) -> Result<Vec<(String, String)>, Response> {
+    let body = timeout(REQUEST_DEADLINE, axum::body::to_bytes(body, bytes_max))
+        .await
+        .map_err(|_| StatusCode::REQUEST_TIMEOUT.into_response())?;
     let body = body.map_err(|_| StatusCode::PAYLOAD_TOO_LARGE.into_response())?;
     let fields: Vec<(String, String)> = form_urlencoded::parse(&body).into_owned().collect();
-    let is_utf8 = std::str::from_utf8(&body).is_ok_and(|raw| !fields.iter().any(|(name, value)| has_invalid_utf8(raw, &[name, value])));
-    if is_utf8 { Ok(fields) } else { Err((StatusCode::BAD_REQUEST, "表单不是UTF-8编码！ The form is not UTF-8").into_response()) }
+    let is_utf8 = std::str::from_utf8(&body)
+        .is_ok_and(|raw| !fields.iter().any(|(name, value)| has_invalid_utf8(raw, &[name, value])));
+    if is_utf8 {
+        Ok(fields)
+    } else {
+        Err((StatusCode::BAD_REQUEST, "表单不是UTF-8编码！ The form is not UTF-8").into_response())
+    }
 }
 
 impl PostedForm {
@@ -412,7 +462,13 @@ impl PostedForm {
     }
 
     /// Does the same as [`PostedForm::finish_at`], with a suggested next step: a text and its URL.
-    pub(crate) fn finish_with_next_step(&self, to: &str, action: &Action, result: &str, next_step: Option<(&str, &str)>) -> Response {
+    pub(crate) fn finish_with_next_step(
+        &self,
+        to: &str,
+        action: &Action,
+        result: &str,
+        next_step: Option<(&str, &str)>,
+    ) -> Response {
         tracing::info!(operator = &*self.ctx.operator.name, what = in_english(action), result, "order of an operator");
         self.ctx.audit_log.record(&self.ctx.operator.name, action, result);
         self.ctx.redirect_with_next_step(to, result, next_step)
@@ -432,7 +488,10 @@ mod tests {
     fn timestamps_are_marked_up_and_text_is_escaped() {
         let at = "2026-12-22T17:30:00Z";
         let time = format!("<time datetime=\"{at}\" title=\"{at}\">2026-12-22 17:30 UTC</time>");
-        assert_eq!(markup_times("until 2026-12-22 17:30 UTC, because: <b> UTC"), format!("until {time}, because: &#60;b&#62; UTC"));
+        assert_eq!(
+            markup_times("until 2026-12-22 17:30 UTC, because: <b> UTC"),
+            format!("until {time}, because: &#60;b&#62; UTC")
+        );
         for other in ["", "UTC", "群组群组群组群组 UTC", "2026-13-22 17:30 UTC", "2026-12-22 17:30"] {
             assert_eq!(markup_times(other), other);
         }

@@ -102,13 +102,15 @@ impl Control {
     }
 
     fn client(&self, interceptor: OperatorInterceptor) -> Supervisor {
-        SupervisorClient::with_interceptor(self.channel.clone(), interceptor).max_decoding_message_size(wk_rpc::limits::MESSAGE_BYTES_MAX)
+        SupervisorClient::with_interceptor(self.channel.clone(), interceptor)
+            .max_decoding_message_size(wk_rpc::limits::MESSAGE_BYTES_MAX)
     }
 }
 
 /// Waits for the answer to a call, at most for [`PAGE_DEADLINE`].
 pub async fn call_with_timeout<T>(call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, Status> {
-    let result = timeout(PAGE_DEADLINE, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
+    let result =
+        timeout(PAGE_DEADLINE, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
     result.map(tonic::Response::into_inner)
 }
 
@@ -142,9 +144,14 @@ mod tests {
     fn status_falls_back_to_the_node_table() {
         use wk_proto::node::v1::{Instance, State, Table as Told};
         let instance = Instance { name: "api@0".into(), state: State::Ready.into(), ..Instance::default() };
-        let status =
-            status_from_table(&Table::from(Told { epoch: 3, node_id: 1, admitted: true, instances: vec![instance], ..Told::default() }))
-                .unwrap();
+        let status = status_from_table(&Table::from(Told {
+            epoch: 3,
+            node_id: 1,
+            admitted: true,
+            instances: vec![instance],
+            ..Told::default()
+        }))
+        .unwrap();
         assert!(status.admitted && status.instances.len() == 1 && status.instances[0].state() == State::Ready);
         assert_eq!(status_from_table(&Table::default()), None);
     }
@@ -152,7 +159,8 @@ mod tests {
     #[test]
     fn cpu_usage_is_measured_between_samples() {
         let mut tracker = CpuTracker::default();
-        let mut usage = |cpu_ms, up_ms| tracker.usage(&InstanceStatus { pid: 7, cpu_ms, up_ms, ..InstanceStatus::default() });
+        let mut usage =
+            |cpu_ms, up_ms| tracker.usage(&InstanceStatus { pid: 7, cpu_ms, up_ms, ..InstanceStatus::default() });
         assert_eq!(usage(1000, 10_000), 100, "since its start");
         assert_eq!(usage(1010, 10_500), 96, "too close");
         assert_eq!(usage(2000, 12_000), 500);

@@ -1,7 +1,7 @@
 //! Reasons from the supervisor in the reader's language.
 //!
-//! The supervisor sends English texts. If a reason also has a structured form, such as an exit code or a cause, the translation is built from that
-//! form. Other texts are looked up in `phrases.rs`, or stay in English.
+//! The supervisor sends English texts. If a reason also has a structured form, such as an exit code or a cause, the
+//! translation is built from that form. Other texts are looked up in `phrases.rs`, or stay in English.
 
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1::{Event, InstanceStatus, LastExit};
@@ -54,8 +54,11 @@ pub(super) fn describe_failure(t: Lang, instance: &InstanceStatus, timeline: Opt
     let is_failing = instance.crash_loop || matches!(instance.state(), State::Backoff | State::Failed);
     let last_crash = timeline.and_then(|timeline| timeline.outages.iter().rfind(|outage| outage.is_crash()));
     // For these causes the text has details that the kind lacks: the missing program, or the other process.
-    let is_translatable = |outage: &&Outage| is_failing && t != Lang::English && !matches!(outage.cause.as_str(), "spawn" | "identity");
-    last_crash.filter(is_translatable).map_or_else(|| t.translate(&instance.why), |outage| t.crash_sentence(describe_crash(t, outage)))
+    let is_translatable =
+        |outage: &&Outage| is_failing && t != Lang::English && !matches!(outage.cause.as_str(), "spawn" | "identity");
+    last_crash
+        .filter(is_translatable)
+        .map_or_else(|| t.translate(&instance.why), |outage| t.crash_sentence(describe_crash(t, outage)))
 }
 
 /// Describes how the previous run of a process ended.
@@ -105,11 +108,15 @@ mod tests {
 
     #[test]
     fn translates_known_causes_and_keeps_free_text() {
-        let outage = |cause: &str, text: &str| Outage { from_ms: 1, to_ms: None, cause: cause.into(), text: text.into() };
+        let outage =
+            |cause: &str, text: &str| Outage { from_ms: 1, to_ms: None, cause: cause.into(), text: text.into() };
         let killed = outage("signal", "signal 9 (KILL, not ours, perhaps out of memory)");
         assert_eq!(describe_crash(Lang::English, &killed), "was killed by signal 9");
-        let instance =
-            InstanceStatus { state: State::Backoff.into(), why: "signal 9 (KILL); next try in 3.0 s".into(), ..Default::default() };
+        let instance = InstanceStatus {
+            state: State::Backoff.into(),
+            why: "signal 9 (KILL); next try in 3.0 s".into(),
+            ..Default::default()
+        };
         let timeline = |outage: Outage| Timeline { outages: vec![outage], ..Timeline::default() };
         assert_eq!(describe_failure(Lang::Chinese, &instance, Some(&timeline(killed.clone()))), "它被信号 9 终止。");
         assert_eq!(describe_failure(Lang::English, &instance, Some(&timeline(killed))), instance.why);
@@ -135,7 +142,12 @@ mod tests {
 
     #[test]
     fn describes_exit_by_code_or_signal() {
-        let last_exit = |code, signal| LastExit { code, signal, text: "exit 78 (configuration refused)".into(), ..LastExit::default() };
+        let last_exit = |code, signal| LastExit {
+            code,
+            signal,
+            text: "exit 78 (configuration refused)".into(),
+            ..LastExit::default()
+        };
         assert_eq!(describe_exit(Lang::English, &last_exit(Some(78), None)), "exit 78 (configuration refused)");
         assert_eq!(describe_exit(Lang::Chinese, &last_exit(Some(78), None)), "退出码 78");
         assert_eq!(describe_exit(Lang::Chinese, &last_exit(None, Some(6))), "信号 6");

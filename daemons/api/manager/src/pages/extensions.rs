@@ -1,7 +1,7 @@
 //! Shows the state of webhooks and plugins: an overview page, and a page for each webhook and plugin.
 //!
-//! [`texts`] describes their states, [`webhook`] and [`plugin`] are the detail pages, [`settings_form`] creates a form from the fields that a plugin
-//! defines.
+//! [`texts`] describes their states, [`webhook`] and [`plugin`] are the detail pages, [`settings_form`] creates a form
+//! from the fields that a plugin defines.
 
 mod plugin;
 mod settings_form;
@@ -138,7 +138,13 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         state: texts::plugin_badge(t, &entry),
         calls: entry.calls.iter().map(|calls| calls.calls).sum(),
         failed: entry.calls.iter().map(|calls| calls.failed).sum(),
-        p99: entry.calls.iter().map(|calls| calls.p99_us).max().filter(|us| *us > 0).map_or_else(String::new, |us| texts::format_us(t, us)),
+        p99: entry
+            .calls
+            .iter()
+            .map(|calls| calls.p99_us)
+            .max()
+            .filter(|us| *us > 0)
+            .map_or_else(String::new, |us| texts::format_us(t, us)),
         plugin: entry,
     };
     let page = ExtensionsPage {
@@ -167,8 +173,11 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
     };
     let mut hooks = Vec::new();
     if !before_send.url.is_empty() {
-        let timeout_text =
-            if before_send.on_timeout == OnTimeout::Allow { t.hook_state_down_allowing() } else { t.hook_state_down_refusing() };
+        let timeout_text = if before_send.on_timeout == OnTimeout::Allow {
+            t.hook_state_down_allowing()
+        } else {
+            t.hook_state_down_refusing()
+        };
         let [allowed, refused, changed, timeouts] = metrics.verdict_counts().map(|count| t.count(count));
         hooks.push(BackendHook {
             purpose: t.hook_purpose_send(),
@@ -184,9 +193,17 @@ fn backend_hooks(pages: &Pages, ctx: &PageContext) -> Vec<BackendHook> {
     if let Some(url) = &config.datasource {
         let down = Badge { class: "warn", text: t.hook_state_down().to_owned() };
         hooks.push(BackendHook {
-            purpose: if config.datasource_pulls.is_empty() { t.hook_purpose_accounts() } else { t.hook_purpose_members() },
+            purpose: if config.datasource_pulls.is_empty() {
+                t.hook_purpose_accounts()
+            } else {
+                t.hook_purpose_members()
+            },
             url: redact_url(url),
-            state: if metrics.is_datasource_unresponsive() { down } else { badge_for(&metrics.datasource_last_response) },
+            state: if metrics.is_datasource_unresponsive() {
+                down
+            } else {
+                badge_for(&metrics.datasource_last_response)
+            },
             stats: String::new(),
         });
     }

@@ -7,10 +7,11 @@ pub enum Lang {
     Chinese,
 }
 
-/// Defines texts in both languages, as methods of [`Lang`]. Placeholders are written in braces, as in `format!`. A missing translation does not
-/// compile.
+/// Defines texts in both languages, as methods of [`Lang`]. Placeholders are written in braces, as in `format!`. A
+/// missing translation does not compile.
 ///
-/// A page with many texts can define them on its own type: `texts! { struct Words; … }`. That type dereferences to [`Lang`].
+/// A page with many texts can define them on its own type: `texts! { struct Words; … }`. That type dereferences to
+/// [`Lang`].
 #[macro_export]
 macro_rules! texts {
     (struct $words:ident; $($name:ident $(($($arg:ident),+))? = $en:literal, $zh:literal;)+) => {
@@ -87,14 +88,18 @@ texts! {
     search_everything = "Find a user, channel, message or process", "查找用户、频道、消息或进程";
     toggle_theme = "Light or dark", "浅色或深色";
     node(id) = "Node {id}", "节点 {id}";
-    entry_and_serving_node(entry, serving) = "You are at node {entry}, {serving} serves", "您在节点 {entry}，由 {serving} 提供服务";
+    entry_and_serving_node(entry, serving) = "You are at node {entry}, {serving} serves",
+        "您在节点 {entry}，由 {serving} 提供服务";
     signed_in_as(name) = "signed in as {name}", "已登录 {name}";
     sign_out = "Sign out", "退出";
     sign_in = "Sign in", "登录";
     cancel = "Cancel", "取消";
-    connection_lost = "This page has lost the server. What you see is out of date; the page reconnects by itself.", "页面与服务器失去连接。所见内容已过时，恢复后会自动继续。";
-    signed_out = "You are signed out. What you have written is still here: sign in again in another tab, then go on.", "您已退出登录。已填写的内容仍在此处：请在另一个标签页中重新登录，然后继续。";
-    not_allowed(resource) = "You may not do this: your account has no right to {resource}.", "没有权限：您的账号不能更改 {resource}。";
+    connection_lost = "This page has lost the server. What you see is out of date; the page reconnects by itself.",
+        "页面与服务器失去连接。所见内容已过时，恢复后会自动继续。";
+    signed_out = "You are signed out. What you have written is still here: sign in again in another tab, then go on.",
+        "您已退出登录。已填写的内容仍在此处：请在另一个标签页中重新登录，然后继续。";
+    not_allowed(resource) = "You may not do this: your account has no right to {resource}.",
+        "没有权限：您的账号不能更改 {resource}。";
     form_expired = "Nothing was changed: this form was out of date. Try again.", "未做任何更改：表单已过期，请重试。";
     no_such_page = "There is no such page", "没有这个页面";
     to_the_overview = "To the overview", "回到总览";
@@ -126,9 +131,15 @@ impl Lang {
     /// Formats a size: `340 B`, `4.2 MB`. The units are powers of 1,024, and sizes from 1 KB have at least two digits.
     pub fn bytes(self, bytes: u64) -> String {
         let units = [(1_u64 << 40, "TB"), (1 << 30, "GB"), (1 << 20, "MB"), (1 << 10, "KB")];
-        let Some((size, unit)) = units.into_iter().find(|(size, _)| bytes >= *size) else { return format!("{bytes} B") };
+        let Some((size, unit)) = units.into_iter().find(|(size, _)| bytes >= *size) else {
+            return format!("{bytes} B");
+        };
         let tenths = bytes / size * 10 + (bytes % size * 10 + size / 2) / size;
-        if tenths < 100 { format!("{}.{} {unit}", tenths / 10, tenths % 10) } else { format!("{} {unit}", (tenths + 5) / 10) }
+        if tenths < 100 {
+            format!("{}.{} {unit}", tenths / 10, tenths % 10)
+        } else {
+            format!("{} {unit}", (tenths + 5) / 10)
+        }
     }
 
     /// Formats a time: `0.34 s`, `12 s`, `22 min`, `5 h`, `12 d`.
@@ -153,8 +164,14 @@ mod tests {
     fn formats_counts_sizes_and_durations() {
         let t = Lang::English;
         assert_eq!([0, 999, 1000, 12_480, 1_234_567].map(|n| t.count(n)), ["0", "999", "1,000", "12,480", "1,234,567"]);
-        assert_eq!([340, 4 << 20, 4_404_019, 212 << 20, 3 << 40].map(|n| t.bytes(n)), ["340 B", "4.0 MB", "4.2 MB", "212 MB", "3.0 TB"]);
-        assert_eq!([340, 12_000, 1_320_000, 20_000_000, 1_040_000_000].map(|n| t.duration(n)), ["0.34 s", "12 s", "22 min", "5 h", "12 d"]);
+        assert_eq!(
+            [340, 4 << 20, 4_404_019, 212 << 20, 3 << 40].map(|n| t.bytes(n)),
+            ["340 B", "4.0 MB", "4.2 MB", "212 MB", "3.0 TB"]
+        );
+        assert_eq!(
+            [340, 12_000, 1_320_000, 20_000_000, 1_040_000_000].map(|n| t.duration(n)),
+            ["0.34 s", "12 s", "22 min", "5 h", "12 d"]
+        );
         assert_eq!(Lang::Chinese.duration(1_320_000), "22 分钟");
     }
 

@@ -9,7 +9,9 @@ use wk_business::limits::{KNOWN_BROWSER_TTL, SESSION_TTL};
 use wk_business::operators::{ADMIN, Authenticator, Operator, Origin, SignInError};
 
 use super::Pages;
-use super::context::{PageContext, PostedForm, RequestInfo, cookie, html_response, is_cross_site, read_form_fields, redirect};
+use super::context::{
+    PageContext, PostedForm, RequestInfo, cookie, html_response, is_cross_site, read_form_fields, redirect,
+};
 use super::lang::{Lang, texts};
 use crate::limits::SIGN_IN_BYTES_MAX;
 
@@ -19,7 +21,8 @@ texts! {
     password = "Password", "密码";
     wrong_credentials = "This name and password do not belong together.", "用户名或密码不正确。";
     too_many_attempts(time) = "Too many attempts. Try again in {time}.", "尝试次数过多，请在 {time}后重试。";
-    password_hint = "The password was shown when this node was started for the first time. A new one: ", "密码在节点首次启动时显示过一次。重新设置：";
+    password_hint = "The password was shown when this node was started for the first time. A new one: ",
+        "密码在节点首次启动时显示过一次。重新设置：";
     no_password_yet = "Nobody has a password yet. Make one: ", "还没有密码。请先创建：";
 }
 
@@ -41,12 +44,22 @@ pub(super) fn login_page(pages: &Pages, request_info: &RequestInfo) -> Response 
 /// Shows the sign-in page after a failed attempt, with the name from that attempt.
 fn login_page_with_error(pages: &Pages, request_info: &RequestInfo, name: &str, error: &str) -> Response {
     html_response(
-        LoginPage { request: request_info, t: request_info.t, name, error, no_password: pages.sign_in.has_no_operators() }.render(),
+        LoginPage {
+            request: request_info,
+            t: request_info.t,
+            name,
+            error,
+            no_password: pages.sign_in.has_no_operators(),
+        }
+        .render(),
     )
 }
 
 pub(super) async fn show(State(pages): State<Pages>, request: Request) -> Response {
-    let request_info = RequestInfo { url: "/web/".to_owned(), ..RequestInfo::from_parts(&request.into_parts().0, &pages.config.proxies) };
+    let request_info = RequestInfo {
+        url: "/web/".to_owned(),
+        ..RequestInfo::from_parts(&request.into_parts().0, &pages.config.proxies)
+    };
     login_page(&pages, &request_info)
 }
 
@@ -54,7 +67,8 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
     let (parts, body) = request.into_parts();
     let fields = read_form_fields(body, SIGN_IN_BYTES_MAX).await?;
     let field = |name: &str| fields.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value);
-    let request_info = RequestInfo { url: field("to").to_owned(), ..RequestInfo::from_parts(&parts, &pages.config.proxies) };
+    let request_info =
+        RequestInfo { url: field("to").to_owned(), ..RequestInfo::from_parts(&parts, &pages.config.proxies) };
     // Otherwise any website could use up the attempts of its visitors.
     if is_cross_site(&parts.headers) {
         return Err(login_page_with_error(&pages, &request_info, ADMIN, request_info.t.form_expired()));
@@ -64,7 +78,8 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
     let browser = cookie(&parts.headers, &browser_cookie).and_then(|cookie| pages.sign_in.browser_id(&cookie, name));
     match pages.sign_in.sign_in(Origin { address: request_info.client_ip, browser }, name, field("password")).await {
         Ok(operator) => {
-            let mut response = redirect_with_cookie(&request_info.url, &new_session_cookie(&request_info, &pages.sign_in, &operator));
+            let mut response =
+                redirect_with_cookie(&request_info.url, &new_session_cookie(&request_info, &pages.sign_in, &operator));
             add_cookie(
                 &mut response,
                 &session_cookie(
@@ -76,11 +91,17 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
             );
             Ok(response)
         }
-        Err(SignInError::InvalidCredentials) => Err(login_page_with_error(&pages, &request_info, name, request_info.t.wrong_credentials())),
+        Err(SignInError::InvalidCredentials) => {
+            Err(login_page_with_error(&pages, &request_info, name, request_info.t.wrong_credentials()))
+        }
         Err(SignInError::RateLimited(wait)) => {
             let ms = u64::try_from(wait.as_millis()).unwrap_or(0).max(10_000);
-            let mut response =
-                login_page_with_error(&pages, &request_info, name, &request_info.t.too_many_attempts(request_info.t.duration(ms)));
+            let mut response = login_page_with_error(
+                &pages,
+                &request_info,
+                name,
+                &request_info.t.too_many_attempts(request_info.t.duration(ms)),
+            );
             *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
             Err(response)
         }
@@ -89,12 +110,19 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
 
 pub(super) async fn sign_out(form: PostedForm) -> Response {
     let (mut response, request_info) = (redirect("/web/login"), &form.ctx.request);
-    add_cookie(&mut response, &session_cookie(request_info, &request_info.session_cookie_name(&form.ctx.cookie_suffix), "", 0));
+    add_cookie(
+        &mut response,
+        &session_cookie(request_info, &request_info.session_cookie_name(&form.ctx.cookie_suffix), "", 0),
+    );
     response
 }
 
 /// Creates the cookie for a new session of an operator.
-pub(super) fn new_session_cookie(request_info: &RequestInfo, authenticator: &Authenticator, operator: &Operator) -> String {
+pub(super) fn new_session_cookie(
+    request_info: &RequestInfo,
+    authenticator: &Authenticator,
+    operator: &Operator,
+) -> String {
     session_cookie(
         request_info,
         &request_info.session_cookie_name(&authenticator.cookie_name_suffix()),
@@ -103,15 +131,15 @@ pub(super) fn new_session_cookie(request_info: &RequestInfo, authenticator: &Aut
     )
 }
 
-/// Creates a session cookie. With `SameSite=Lax` it is sent when somebody follows a link from another site, but not with a form of another site. This
-/// is safe, because GET requests change no data.
+/// Creates a session cookie. With `SameSite=Lax` it is sent when somebody follows a link from another site, but not
+/// with a form of another site. This is safe, because GET requests change no data.
 fn session_cookie(request_info: &RequestInfo, name: &str, session: &str, max_age_s: u64) -> String {
     let is_https = if request_info.is_https { "; Secure" } else { "" };
     format!("{name}={session}; Path=/; Max-Age={max_age_s}; HttpOnly; SameSite=Lax{is_https}")
 }
 
-/// Returns the token that forms of this session must carry. The script fetches it before it sends a form. So a form that was opened in an earlier
-/// session can still be sent, and the typed text is not lost.
+/// Returns the token that forms of this session must carry. The script fetches it before it sends a form. So a form
+/// that was opened in an earlier session can still be sent, and the typed text is not lost.
 pub(super) async fn csrf_token(ctx: PageContext) -> String {
     ctx.csrf_token
 }
@@ -122,8 +150,9 @@ pub(super) async fn set_preference(uri: Uri) -> Response {
     let value = |name: &str| pairs.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value.as_str());
     let to = value("to");
     let preferences = [("lang", "wk_lang", ["en", "zh-CN"]), ("theme", "wk_theme", ["light", "dark"])];
-    let chosen =
-        preferences.into_iter().find_map(|(key, name, allowed)| Some((name, allowed.into_iter().find(|allowed| *allowed == value(key))?)));
+    let chosen = preferences
+        .into_iter()
+        .find_map(|(key, name, allowed)| Some((name, allowed.into_iter().find(|allowed| *allowed == value(key))?)));
     chosen.map_or_else(
         || redirect(to),
         |(name, value)| redirect_with_cookie(to, &format!("{name}={value}; Path=/; Max-Age=31536000; SameSite=Lax")),

@@ -1,5 +1,5 @@
-//! Pages about messages. One page shows a single message: its path through the node, its receivers, and why it was refused. Another lists the
-//! messages of a sender.
+//! Pages about messages. One page shows a single message: its path through the node, its receivers, and why it was
+//! refused. Another lists the messages of a sender.
 //!
 //! - [`lookup`] finds one message, and [`list`] finds several.
 //! - [`channel_names`] finds the channels that a typed name can mean, and [`multi_channel`] searches several channels.
@@ -45,38 +45,48 @@ use trace::{Outcome, TraceEntry, TraceRow, format_latency, trace_outcome, trace_
 
 texts! {
     message_stored(seq, channel) = "Message {seq} of {channel} is stored", "{channel} 的消息 {seq} 已存储";
-    message_partly_delivered(stored, devices, received) = "Stored after {stored}, on {devices} after {received}", "{stored} 后存储，{received} 后送达 {devices}";
-    message_delivered(stored, received) = "Stored after {stored}, delivered after {received}", "{stored} 后存储，{received} 后送达";
+    message_partly_delivered(stored, devices, received) = "Stored after {stored}, on {devices} after {received}",
+        "{stored} 后存储，{received} 后送达 {devices}";
+    message_delivered(stored, received) = "Stored after {stored}, delivered after {received}",
+        "{stored} 后存储，{received} 后送达";
     message_stored_after(stored) = "Stored after {stored}", "{stored} 后存储";
     message_not_stored(latency) = "Sent on after {latency}, and not stored", "{latency} 后转发，未存储";
     message_duplicate = "It had been sent before, and the first one counts", "此前已发送过，以第一条为准";
-    message_duplicate_lead = "Its sender got the id and the sequence of the first one.", "发送者收到的是第一条的 ID 和序号。";
+    message_duplicate_lead = "Its sender got the id and the sequence of the first one.",
+        "发送者收到的是第一条的 ID 和序号。";
     message_refused(reason) = "Refused: {reason}", "已拒绝：{reason}";
-    message_refused_lead(code, name) = "Its sender was told so with reason {code}, {name}. It is not stored.", "已告知发送者：原因 {code}，{name}。消息未存储。";
+    message_refused_lead(code, name) = "Its sender was told so with reason {code}, {name}. It is not stored.",
+        "已告知发送者：原因 {code}，{name}。消息未存储。";
     message_trace_partial = "It is stored. How it began is no longer known", "消息已存储，开头的路径已无法得知";
     message_in_flight = "It is under way", "正在传输";
     message_connections(received, sent) = "{received} of {sent} connections", "{sent} 个连接中的 {received} 个";
     message_trace_expired = "How it travelled is no longer known.", "传输路径已无法得知。";
     message_tracing_off = "To see how messages travel, set trace.messages to true and restart the node.",
         "要查看消息的传输路径，请将 trace.messages 设为 true 并重启节点。";
-    message_no_receivers = "No receiver was connected. Clients get it when they come back.", "没有在线的接收者。客户端重新连接后会收到。";
+    message_no_receivers = "No receiver was connected. Clients get it when they come back.",
+        "没有在线的接收者。客户端重新连接后会收到。";
     message_missing(name) = "There is no message {name}", "没有消息 {name}";
-    message_missing_lead = "It was refused, was not meant to be stored, or has been deleted. Or it lies in another channel.",
+    message_missing_lead =
+        "It was refused, was not meant to be stored, or has been deleted. Or it lies in another channel.",
         "它可能被拒绝、无需存储或已删除，也可能在其他频道中。";
     message_needs_channel = "In which channel is it?", "它在哪个频道？";
     message_needs_channel_lead = "There are too many channels to look into each: name its channel, or its sender.",
         "频道过多，无法逐一查找：请提供频道或发送者。";
     message_unfinished = "It is not found yet", "尚未找到";
-    message_unfinished_lead(percent) = "{percent}% of the channels have been looked through. With its channel it is found at once.",
+    message_unfinished_lead(percent) =
+        "{percent}% of the channels have been looked through. With its channel it is found at once.",
         "已查找 {percent}% 的频道。提供频道可立即找到。";
-    message_unfinished_since(time) = "Messages since {time} UTC have been looked through. With its sender or its channel it is found at once.",
+    message_unfinished_since(time) =
+        "Messages since {time} UTC have been looked through. With its sender or its channel it is found at once.",
         "已查找 {time} UTC 以来的消息。提供发送者或频道可立即找到。";
     message_continue_search = "Look further", "继续查找";
     message_ambiguous = "Several messages may be meant", "可能是以下多条消息";
-    message_ambiguous_lead = "This id has been rounded, for example by JavaScript. The field message_idstr has the exact id as text.",
+    message_ambiguous_lead =
+        "This id has been rounded, for example by JavaScript. The field message_idstr has the exact id as text.",
         "此 ID 已被舍入（JavaScript 会如此处理）。message_idstr 中的文本是准确的。";
     message_unavailable = "Messages cannot be read for a moment", "暂时无法读取消息";
-    message_unavailable_lead = "The cluster daemon does not answer. Nothing is lost; try again.", "集群进程没有应答。数据没有丢失，请重试。";
+    message_unavailable_lead = "The cluster daemon does not answer. Nothing is lost; try again.",
+        "集群进程没有应答。数据没有丢失，请重试。";
     message_find = "Find", "查找";
     message_channel = "Channel", "频道";
     message_sender = "Sender", "发送者";
@@ -88,7 +98,8 @@ texts! {
     message_title = "Message", "消息";
     message_trace = "Its way", "路径";
     message_advice = "What helps", "解决办法";
-    message_ambiguous_senders = "Several senders gave this number, or one gave it twice.", "多个发送者使用了此编号，或同一发送者使用了多次。";
+    message_ambiguous_senders = "Several senders gave this number, or one gave it twice.",
+        "多个发送者使用了此编号，或同一发送者使用了多次。";
     message_backend = "a backend", "业务后端";
     trace_devices = "devices", "设备";
     trace_ms(ms) = "{ms} ms", "{ms} 毫秒";
@@ -103,7 +114,8 @@ texts! {
     trace_response(sender) = "answer to {sender}", "向 {sender} 返回结果";
     trace_distributed(receivers) = "sent on; receivers: {receivers}", "分发给 {receivers} 位接收者";
     trace_sent(connections) = "sent; connections: {connections}", "发往 {connections} 个连接";
-    trace_received(connections) = "confirmed by connections: {connections}; time of the slowest", "{connections} 个已确认，以最慢者计";
+    trace_received(connections) = "confirmed by connections: {connections}; time of the slowest",
+        "{connections} 个已确认，以最慢者计";
     trace_other = "a step recorded by a newer version", "更新版本记录的步骤";
 }
 
@@ -148,7 +160,8 @@ struct MessageQuery {
 }
 
 impl MessageQuery {
-    /// Returns the channel if the query includes its type. Links include the type, but search forms do not: see [`channel_names`].
+    /// Returns the channel if the query includes its type. Links include the type, but search forms do not: see
+    /// [`channel_names`].
     fn channel(&self) -> Option<pb::ChannelRef> {
         let (kind, id) = (self.kind.trim().parse::<u8>().ok().filter(|kind| *kind != 0)?, self.channel.trim());
         // The two names of a pair may have any order.
@@ -158,9 +171,14 @@ impl MessageQuery {
     }
 
     fn after(&self) -> Option<pb::Place> {
-        let channel = (!self.after.is_empty()).then(|| pb::ChannelRef { id: self.after.clone(), r#type: self.after_type.into() });
+        let channel =
+            (!self.after.is_empty()).then(|| pb::ChannelRef { id: self.after.clone(), r#type: self.after_type.into() });
         // Without a channel, the position is a time.
-        (channel.is_some() || self.after_id != 0).then_some(pb::Place { message_id: self.after_id, seq: self.after_seq, channel })
+        (channel.is_some() || self.after_id != 0).then_some(pb::Place {
+            message_id: self.after_id,
+            seq: self.after_seq,
+            channel,
+        })
     }
 }
 
@@ -187,20 +205,27 @@ struct MessagePage<'a> {
     continue_href: String,
 }
 
-async fn show(State(pages): State<Pages>, ctx: PageContext, Path(name): Path<String>, Query(params): Query<MessageQuery>) -> Response {
+async fn show(
+    State(pages): State<Pages>,
+    ctx: PageContext,
+    Path(name): Path<String>,
+    Query(params): Query<MessageQuery>,
+) -> Response {
     let (t, name) = (ctx.t, name.trim());
     let requested_id = RequestedId::parse_number(name).filter(|id| id.literal > 0);
     let id = requested_id.map(|id| id.literal);
     let monitor = &pages.monitor;
     let traces = async { if let Some(id) = id { monitor.traces(id).await } else { Vec::new() } };
-    let (found, mut traces) = tokio::join!(timeout(PAGE_DEADLINE, find_message(&pages, name, requested_id, &params)), traces);
+    let (found, mut traces) =
+        tokio::join!(timeout(PAGE_DEADLINE, find_message(&pages, name, requested_id, &params)), traces);
     let found = found.unwrap_or(SearchResult::Unavailable);
     if let SearchResult::Message(message) = &found {
         if !params.member.trim().is_empty() {
             return redirect(&message.url_with("people", &names::cursor_before(params.member.trim())));
         }
         if params.channel().is_none() || requested_id.is_some() && Some(message.id) != id {
-            // Redirect to a URL that names the channel, so that later requests for this URL find the message without a search.
+            // Redirect to a URL that names the channel, so that later requests for this URL find the message without a
+            // search.
             return redirect(&message.url());
         }
         if Some(message.id) != id {
@@ -209,11 +234,17 @@ async fn show(State(pages): State<Pages>, ctx: PageContext, Path(name): Path<Str
     }
     let (entries, is_tracing) = (trace_entries(&traces), traces.iter().any(|traces| traces.reply.on));
     let message = if let SearchResult::Message(message) = &found { Some(message) } else { None };
-    let delivery =
-        if let Some(message) = message { load_delivery(&pages, t, message, &params.receivers_after).await } else { Delivery::default() };
+    let delivery = if let Some(message) = message {
+        load_delivery(&pages, t, message, &params.receivers_after).await
+    } else {
+        Delivery::default()
+    };
     let refused = merge_refusals(traces.iter().flat_map(|traces| traces.reply.refused.clone())).pop();
     let refused = refused.as_ref();
-    if refused.is_none() && entries.is_empty() && !matches!(found, SearchResult::Message(_) | SearchResult::Ambiguous(_)) {
+    if refused.is_none()
+        && entries.is_empty()
+        && !matches!(found, SearchResult::Message(_) | SearchResult::Ambiguous(_))
+    {
         // The search text may be the `client_msg_no` of a refused message.
         let all_refused = monitor.refused_messages().await;
         if let Some(other) = all_refused.iter().rfind(|candidate| candidate.client_msg_no == name) {
@@ -236,9 +267,13 @@ async fn show(State(pages): State<Pages>, ctx: PageContext, Path(name): Path<Str
         uid => names::inline_name(uid),
     };
     let candidates = if let SearchResult::Ambiguous(candidates) = &found { &candidates[..] } else { &[] };
-    let show_search_form =
-        message.is_none() && candidates.is_empty() && entries.is_empty() && refused.is_none() && found != SearchResult::Unavailable;
-    let continue_href = if let SearchResult::Unfinished(after) = &found { continue_url(name, &params, after) } else { String::new() };
+    let show_search_form = message.is_none()
+        && candidates.is_empty()
+        && entries.is_empty()
+        && refused.is_none()
+        && found != SearchResult::Unavailable;
+    let continue_href =
+        if let SearchResult::Unfinished(after) = &found { continue_url(name, &params, after) } else { String::new() };
     let continue_href = if show_search_form { continue_href } else { String::new() };
     let trace_rows = trace_rows(t, &entries, &sender);
     let page = MessagePage {
@@ -300,7 +335,8 @@ fn append_cursor<'a, 'b>(
     query
 }
 
-/// Returns the approximate percentage of channels that come before this position. The search goes through the channels bucket by bucket.
+/// Returns the approximate percentage of channels that come before this position. The search goes through the channels
+/// bucket by bucket.
 fn percent_searched(cursor: &pb::Place) -> u32 {
     let id = cursor.channel.as_ref().map_or("", |channel| &channel.id);
     u32::from(Bucket::for_key(base_id(id)).index()) * 100 / u32::from(BUCKETS)
@@ -329,7 +365,11 @@ fn heading(
     context: RefusalContext<'_>,
 ) -> (String, String, &'static str) {
     if let Some(reason) = outcome.refused {
-        return (t.message_refused(describe_refusal(t, reason, context)), t.message_refused_lead(reason.0, reason.name()), "");
+        return (
+            t.message_refused(describe_refusal(t, reason, context)),
+            t.message_refused_lead(reason.0, reason.name()),
+            "",
+        );
     }
     if outcome.stored_us.is_some() && !outcome.has_start {
         return (t.message_trace_partial().into(), String::new(), "");
@@ -358,7 +398,9 @@ fn heading(
             (t.message_duplicate().into(), t.message_duplicate_lead().into(), "")
         }
         _ if outcome.is_traced => (
-            outcome.responded_us.map_or_else(|| t.message_in_flight().into(), |us| t.message_not_stored(format_latency(t, us))),
+            outcome
+                .responded_us
+                .map_or_else(|| t.message_in_flight().into(), |us| t.message_not_stored(format_latency(t, us))),
             String::new(),
             "",
         ),
@@ -396,10 +438,15 @@ mod tests {
         let found = SearchResult::Message(message());
         assert_eq!(title(&found, &full_trace()), "Stored after 3.1 ms, on 2 of 3 connections after 10.0 ms");
         assert_eq!(title(&found, &full_trace()[2..]), "Stored after 3.1 ms");
-        let fully_delivered: Vec<_> =
-            full_trace().into_iter().map(|entry| if entry.step == Step::Sent { TraceEntry { value: 2, ..entry } } else { entry }).collect();
+        let fully_delivered: Vec<_> = full_trace()
+            .into_iter()
+            .map(|entry| if entry.step == Step::Sent { TraceEntry { value: 2, ..entry } } else { entry })
+            .collect();
         assert_eq!(title(&found, &fully_delivered), "Stored after 3.1 ms, delivered after 10.0 ms");
-        assert_eq!(title(&found, &[entry("cluster@0", Step::Stored, 9, 0)]), "It is stored. How it began is no longer known");
+        assert_eq!(
+            title(&found, &[entry("cluster@0", Step::Stored, 9, 0)]),
+            "It is stored. How it began is no longer known"
+        );
         assert_eq!(title(&found, &[]), "Message 64 of a/b?c&d <i> is stored");
         let refused = [entry("worker.user@0", Step::Checked, 9, 25)];
         assert_eq!(title(&SearchResult::NotFound, &refused), "Refused: its sender is muted");
@@ -408,11 +455,16 @@ mod tests {
             entry("worker.channel@0", Step::Distributed, 1_500, 1),
             entry("gateway@0", Step::Answered, 2_000, 1),
         ];
-        assert_eq!(title(&SearchResult::NotFound, &[unstored[0], unstored[2]]), "It had been sent before, and the first one counts");
+        assert_eq!(
+            title(&SearchResult::NotFound, &[unstored[0], unstored[2]]),
+            "It had been sent before, and the first one counts"
+        );
         assert_eq!(title(&SearchResult::NotFound, &unstored), "Sent on after 2.0 ms, and not stored");
         assert_eq!(title(&SearchResult::NotFound, &unstored[..1]), "It is under way");
         assert_eq!(title(&SearchResult::NotFound, &[]), "There is no message 7");
-        assert!(heading(EN, "7", &found, Outcome::default(), false, RefusalContext::default()).1.contains("trace.messages"));
+        assert!(
+            heading(EN, "7", &found, Outcome::default(), false, RefusalContext::default()).1.contains("trace.messages")
+        );
     }
 
     #[test]
@@ -424,8 +476,11 @@ mod tests {
         let params = Query::<MessageQuery>::try_from_uri(&url.parse().unwrap()).unwrap().0;
         assert_eq!((params.after(), params.from.as_str()), (Some(cursor), "ann"));
         let time_cursor = pb::Place { message_id: 9, ..pb::Place::default() };
-        let params =
-            Query::<MessageQuery>::try_from_uri(&continue_url("n", &MessageQuery::default(), &time_cursor).parse().unwrap()).unwrap().0;
+        let params = Query::<MessageQuery>::try_from_uri(
+            &continue_url("n", &MessageQuery::default(), &time_cursor).parse().unwrap(),
+        )
+        .unwrap()
+        .0;
         assert_eq!((params.after(), MessageQuery::default().after()), (Some(time_cursor), None));
         let title = heading(
             EN,
@@ -440,8 +495,9 @@ mod tests {
 
     #[test]
     fn channel_parameter_needs_id_and_type() {
-        let params =
-            |channel: &str, kind: &str| MessageQuery { channel: channel.into(), kind: kind.into(), ..MessageQuery::default() }.channel();
+        let params = |channel: &str, kind: &str| {
+            MessageQuery { channel: channel.into(), kind: kind.into(), ..MessageQuery::default() }.channel()
+        };
         assert_eq!(params(" g1 ", " 2 "), Some(pb::ChannelRef { id: "g1".into(), r#type: 2 }));
         for (channel, kind) in [("", "2"), ("g1", ""), ("g1", "0"), ("g1", "x"), ("g1", "999")] {
             assert_eq!(params(channel, kind), None, "{channel} {kind}");

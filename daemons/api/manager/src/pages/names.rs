@@ -1,10 +1,10 @@
-//! Makes names of users and channels readable, and safe in URLs. A name may contain any characters, but two different names must not look the
-//! same.
+//! Makes names of users and channels readable, and safe in URLs. A name may contain any characters, but two different
+//! names must not look the same.
 
 use serde::Deserialize;
 
-/// Returns a name to show by itself. Characters that are invisible or change the text direction are replaced by their code points: `user⟨202E⟩evil`.
-/// Spaces that a reader would not notice are replaced too: `␣␣spaced`.
+/// Returns a name to show by itself. Characters that are invisible or change the text direction are replaced by their
+/// code points: `user⟨202E⟩evil`. Spaces that a reader would not notice are replaced too: `␣␣spaced`.
 pub fn display_name(name: &str) -> String {
     let mut text = String::with_capacity(name.len());
     let mut chars = name.chars().peekable();
@@ -29,7 +29,8 @@ pub fn inline_name(text: &str) -> String {
     if text.is_ascii() { text } else { format!("\u{2068}{text}\u{2069}") }
 }
 
-/// Returns a text that sorts just before `name`. Used as the `after` position of a list, it makes the list start at `name`.
+/// Returns a text that sorts just before `name`. Used as the `after` position of a list, it makes the list start at
+/// `name`.
 pub fn cursor_before(name: &str) -> String {
     let mut chars = name.chars();
     let previous = chars.next_back().and_then(|last| (0..u32::from(last)).rev().find_map(char::from_u32));
@@ -48,18 +49,24 @@ fn is_invisible(ch: char) -> bool {
         || ch != ' ' && ch.is_whitespace()
         || matches!(
             ch,
-            '\u{AD}' | '\u{34F}' | '\u{61C}' | '\u{115F}' | '\u{1160}' | '\u{17B4}' | '\u{17B5}' | '\u{180B}'..='\u{180F}'
-                | '\u{200B}'..='\u{200F}' | '\u{202A}'..='\u{202E}' | '\u{2060}'..='\u{206F}' | '\u{2800}' | '\u{3164}'
-                | '\u{FE00}'..='\u{FE0F}' | '\u{FEFF}' | '\u{FFA0}' | '\u{FFF0}'..='\u{FFFB}' | '\u{1BCA0}'..='\u{1BCA3}'
-                | '\u{1D173}'..='\u{1D17A}' | '\u{E0000}'..='\u{E0FFF}'
+            '\u{AD}' | '\u{34F}' | '\u{61C}' | '\u{115F}' | '\u{1160}' | '\u{17B4}' | '\u{17B5}'
+                | '\u{180B}'..='\u{180F}' | '\u{200B}'..='\u{200F}' | '\u{202A}'..='\u{202E}' | '\u{2060}'..='\u{206F}'
+                | '\u{2800}' | '\u{3164}' | '\u{FE00}'..='\u{FE0F}' | '\u{FEFF}' | '\u{FFA0}' | '\u{FFF0}'..='\u{FFFB}'
+                | '\u{1BCA0}'..='\u{1BCA3}' | '\u{1D173}'..='\u{1D17A}' | '\u{E0000}'..='\u{E0FFF}'
         )
 }
 
-/// Returns whether a joining character is allowed here: within emoji sequences, and in scripts whose letters change with their neighbours.
+/// Returns whether a joining character is allowed here: within emoji sequences, and in scripts whose letters change
+/// with their neighbours.
 fn is_valid_joiner(ch: char, previous: Option<char>, next: Option<char>) -> bool {
-    let is_emoji = |ch: char| matches!(ch, '\u{203C}'..='\u{2BFF}' | '\u{3030}' | '\u{303D}' | '\u{FE0F}' | '\u{1F000}'..='\u{1FAFF}');
-    let is_shaped =
-        |ch: char| matches!(ch, '\u{620}'..='\u{8FF}' | '\u{900}'..='\u{DFF}' | '\u{1000}'..='\u{109F}' | '\u{1780}'..='\u{18AF}');
+    let is_emoji = |ch: char| {
+        matches!(ch,
+        '\u{203C}'..='\u{2BFF}' | '\u{3030}' | '\u{303D}' | '\u{FE0F}' | '\u{1F000}'..='\u{1FAFF}')
+    };
+    let is_shaped = |ch: char| {
+        matches!(ch,
+        '\u{620}'..='\u{8FF}' | '\u{900}'..='\u{DFF}' | '\u{1000}'..='\u{109F}' | '\u{1780}'..='\u{18AF}')
+    };
     match ch {
         '\u{FE0F}' => previous.is_some_and(|previous| is_emoji(previous) && previous != ch),
         '\u{200D}' if previous.is_some_and(is_emoji) => next.is_some_and(is_emoji),
@@ -68,8 +75,8 @@ fn is_valid_joiner(ch: char, previous: Option<char>, next: Option<char>) -> bool
     }
 }
 
-/// A name in a URL. Browsers resolve `.` and `..` as relative paths, even if they are escaped. So these names get a `~` in front, and so do
-/// `~.`, `~~..` and the like, which keeps the escaping reversible.
+/// A name in a URL. Browsers resolve `.` and `..` as relative paths, even if they are escaped. So these names get a `~`
+/// in front, and so do `~.`, `~~..` and the like, which keeps the escaping reversible.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(from = "String")]
 pub struct PathSegment(pub String);
@@ -120,7 +127,8 @@ mod tests {
         ] {
             assert_eq!(display_name(name), expected);
         }
-        for plain in ["مرحبا بالعالم", "👩‍👩‍👧‍👦 群组 𝕏", "❤️", "می‌خواهم", "<b>&\"'"] {
+        for plain in ["مرحبا بالعالم", "👩‍👩‍👧‍👦 群组 𝕏", "❤️", "می‌خواهم", "<b>&\"'"]
+        {
             assert_eq!(display_name(plain), plain);
         }
         assert_eq!((inline_name("a<b"), inline_name("אן")), ("a<b".to_owned(), "\u{2068}אן\u{2069}".to_owned()));

@@ -1,5 +1,5 @@
-//! Describes the problems of the cluster's nodes, for pages and alerts. The cluster daemon decides what is a problem (`wk.cluster.v1.NodesReply`).
-//! Does no I/O.
+//! Describes the problems of the cluster's nodes, for pages and alerts. The cluster daemon decides what is a problem
+//! (`wk.cluster.v1.NodesReply`). Does no I/O.
 
 use wk_proto::cluster::v1::{NodesReply, Trouble, TroubleKind};
 
@@ -14,10 +14,13 @@ texts! {
     node_partitioned(node) = "Node {node} does not reach all others", "节点 {node} 无法与所有其他节点通信";
     node_blocked(node) = "Something keeps node {node} from its work", "节点 {node} 的工作受阻";
     nothing_is_stored = "Nothing is stored now", "目前无法存储任何数据";
-    no_node_may_fail = "Messages go on. If one more node fails, they stop.", "消息照常收发；若再有一个节点故障就会中断。";
+    no_node_may_fail = "Messages go on. If one more node fails, they stop.",
+        "消息照常收发；若再有一个节点故障就会中断。";
     one_node_may_fail = "Messages go on, and one node may fail.", "消息照常收发，还可承受一个节点故障。";
-    run_wkctl_why(process) = "On that machine, wkctl why {process} says more.", "可在该机器上运行 wkctl why {process} 了解详情。";
-    nodes_may_fail(count) = "Messages go on, and {count} nodes may fail.", "消息照常收发，还可承受 {count} 个节点故障。";
+    run_wkctl_why(process) = "On that machine, wkctl why {process} says more.",
+        "可在该机器上运行 wkctl why {process} 了解详情。";
+    nodes_may_fail(count) = "Messages go on, and {count} nodes may fail.",
+        "消息照常收发，还可承受 {count} 个节点故障。";
 }
 
 /// A problem of a node.
@@ -35,18 +38,21 @@ pub(crate) struct NodeProblem {
 /// Says how many nodes may fail before messages stop.
 pub(crate) fn describe_tolerance(t: Lang, reply: &NodesReply) -> String {
     match reply.may_fail {
-        _ if !reply.nothing_stored.is_empty() => format!("{}: {}", t.nothing_is_stored(), t.translate(&reply.nothing_stored)),
+        _ if !reply.nothing_stored.is_empty() => {
+            format!("{}: {}", t.nothing_is_stored(), t.translate(&reply.nothing_stored))
+        }
         0 => t.no_node_may_fail().into(),
         1 => t.one_node_may_fail().into(),
         count => t.nodes_may_fail(count),
     }
 }
 
-/// Returns the problems, the worst first. Leaves out the process and disk problems of the answering node, because that node reports them separately
-/// in more detail.
+/// Returns the problems, the worst first. Leaves out the process and disk problems of the answering node, because that
+/// node reports them separately in more detail.
 pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
-    let is_local =
-        |trouble: &&Trouble| trouble.node == reply.node && matches!(trouble.kind(), TroubleKind::Process | TroubleKind::CannotStore);
+    let is_local = |trouble: &&Trouble| {
+        trouble.node == reply.node && matches!(trouble.kind(), TroubleKind::Process | TroubleKind::CannotStore)
+    };
     let mut problems: Vec<NodeProblem> = Vec::new();
     for trouble in reply.troubles.iter().filter(|trouble| !is_local(trouble)) {
         let problem = describe_problem(t, reply, trouble);
@@ -62,8 +68,8 @@ fn describe_problem(t: Lang, reply: &NodesReply, trouble: &Trouble) -> NodeProbl
     let (node, details) = (trouble.node, t.translate(&trouble.text));
     let (key, title, text) = match trouble.kind() {
         TroubleKind::Away => ("node", t.node_unreachable(node), describe_tolerance(t, reply)),
-        // A node that rejoins is `Cut` for a while. This state has the same key as `Away`, so that both count as one problem until the node has
-        // recovered.
+        // A node that rejoins is `Cut` for a while. This state has the same key as `Away`, so that both count as one
+        // problem until the node has recovered.
         TroubleKind::Cut => ("node", t.node_partitioned(node), details),
         TroubleKind::Lacks => ("copy", t.node_lost_entries(node), details),
         TroubleKind::CannotStore => ("disk", t.node_cannot_store(node), details),
@@ -95,7 +101,8 @@ mod tests {
         ];
         let reply = NodesReply { node: 1, home: 1, troubles, ..NodesReply::default() };
         let problems = list_problems(Lang::English, &reply);
-        let titles: Vec<_> = problems.iter().map(|problem| (problem.node, problem.key.as_str(), problem.title.as_str())).collect();
+        let titles: Vec<_> =
+            problems.iter().map(|problem| (problem.node, problem.key.as_str(), problem.title.as_str())).collect();
         assert_eq!(
             titles,
             [

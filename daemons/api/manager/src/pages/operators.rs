@@ -1,5 +1,5 @@
-//! `/web/operators`: who may sign in, and with which rights. Only operators with the right to manage operators can change others. Everybody can
-//! change their own password.
+//! `/web/operators`: who may sign in, and with which rights. Only operators with the right to manage operators can
+//! change others. Everybody can change their own password.
 
 mod forms;
 
@@ -23,7 +23,8 @@ texts! {
     operators = "Operators", "操作员";
     operators_one = "1 operator may sign in", "1 名操作员可登录";
     operators_many(count) = "{count} operators may sign in", "{count} 名操作员可登录";
-    operators_lead = "All of them see every page. What they change is in “Who did what”.", "所有操作员都可查看全部页面，其更改见“操作记录”。";
+    operators_lead = "All of them see every page. What they change is in “Who did what”.",
+        "所有操作员都可查看全部页面，其更改见“操作记录”。";
     operators_new = "New operator…", "新建操作员…";
     operators_change = "Change…", "修改…";
     operators_remove = "Remove…", "移除…";
@@ -38,7 +39,8 @@ texts! {
     rights_node = "Look after the node: processes, settings, webhooks, plugins", "管理节点：进程、设置、Webhook、插件";
     rights_people = "Look after people: users, channels, messages", "管理用户：用户、频道、消息";
     rights_texts = "Read what users write", "查看用户消息内容";
-    rights_operators = "Manage operators and install plugins, and so have every right", "管理操作员、安装插件（因而可获得任何权限）";
+    rights_operators = "Manage operators and install plugins, and so have every right",
+        "管理操作员、安装插件（因而可获得任何权限）";
     rights_short_node = "node", "节点";
     rights_short_users = "people", "用户";
     rights_short_operators = "operators", "操作员";
@@ -47,14 +49,18 @@ texts! {
     change_operator(name) = "What may {name} do?", "{name} 可以做什么？";
     change_operator_help = "Open sessions of this operator end at once.", "该操作员的现有会话会立即结束。";
     remove_operator(name) = "Remove {name}?", "移除 {name}？";
-    remove_operator_help = "This operator is signed out at once, and cannot sign in any more. What was done stays in “Who did what”.", "该操作员会立即退出且无法再登录，其操作记录会保留。";
+    remove_operator_help =
+        "This operator is signed out at once, and cannot sign in any more. What was done stays in “Who did what”.",
+        "该操作员会立即退出且无法再登录，其操作记录会保留。";
     rights_label = "May", "权限";
-    password_initial = "Password, at least 8 characters; the operator can change it", "密码，至少 8 个字符；操作员可自行更改";
+    password_initial = "Password, at least 8 characters; the operator can change it",
+        "密码，至少 8 个字符；操作员可自行更改";
     password_optional = "Another password; leave empty to keep the current one", "新密码；留空则不变";
     password_old = "Password until now", "当前密码";
     password_new = "New password, at least 8 characters", "新密码，至少 8 个字符";
     password_title = "A new password for you", "更改您的密码";
-    password_help = "You stay signed in here. Your other sessions end, and programs that signed in with your name lose their tokens.", "此处保持登录；您的其他会话以及以您名义登录的程序令牌会失效。";
+    password_help = "You stay signed in here. Your other sessions end, and programs that signed in with your name lose \
+        their tokens.", "此处保持登录；您的其他会话以及以您名义登录的程序令牌会失效。";
     create_submit = "Make", "创建";
     change_submit = "Change", "修改";
     remove_submit = "Remove", "移除";
@@ -88,7 +94,13 @@ impl OperatorRow {
             AccountOrigin::CreatedBy(by) => t.operators_created_by(super::names::inline_name(by)),
         };
         let is_editable = matches!(account.origin, AccountOrigin::CreatedBy(_));
-        Self { is_me: account.name == own_name, rights: describe_rights(t, &account.rights), origin, is_editable, name: account.name }
+        Self {
+            is_me: account.name == own_name,
+            rights: describe_rights(t, &account.rights),
+            origin,
+            is_editable,
+            name: account.name,
+        }
     }
 }
 
@@ -99,7 +111,8 @@ pub(super) fn describe_rights(t: Lang, rights: &Rights) -> String {
         (RESOURCE_USERS, t.rights_short_users()),
         (RESOURCE_OPERATORS, t.rights_short_operators()),
     ];
-    let granted: Vec<&str> = areas.into_iter().filter(|(area, _)| rights.can_write(area)).map(|(_, label)| label).collect();
+    let granted: Vec<&str> =
+        areas.into_iter().filter(|(area, _)| rights.can_write(area)).map(|(_, label)| label).collect();
     let text = match granted.len() {
         3 => t.rights_all().to_owned(),
         0 if rights.is_read_only() => t.rights_none().to_owned(),
@@ -121,15 +134,20 @@ enum Dialog {
 impl Dialog {
     fn from_query(ctx: &PageContext, accounts: &[OperatorInfo]) -> Option<Self> {
         let (dialog, name) = (ctx.query_param("ask"), ctx.query_param("name"));
-        let find_editable =
-            || accounts.iter().find(|account| account.name == name && matches!(account.origin, AccountOrigin::CreatedBy(_)));
+        let find_editable = || {
+            accounts
+                .iter()
+                .find(|account| account.name == name && matches!(account.origin, AccountOrigin::CreatedBy(_)))
+        };
         match dialog.as_str() {
             "password" => has_own_password(ctx, accounts).then_some(Self::Password),
             _ if !ctx.can_change(RESOURCE_OPERATORS) => None,
             "new" => {
                 let preselected = ctx.query_param("may");
-                let areas: Vec<&str> =
-                    [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS].into_iter().filter(|area| preselected.contains(area)).collect();
+                let areas: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS]
+                    .into_iter()
+                    .filter(|area| preselected.contains(area))
+                    .collect();
                 Some(Self::New(name, Rights::with_write_access(&areas, preselected.contains("texts"))))
             }
             "change" => find_editable().cloned().map(Self::Change),

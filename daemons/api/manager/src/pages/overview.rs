@@ -1,8 +1,8 @@
 //! `/web/`: whether clients are affected by a problem, what happened, and what needs the operator.
 //!
-//! [`state_cache`] reads the state of the node, once for all viewers. [`heading`], [`issues`] and [`view`] turn it into sentences and rows, without
-//! I/O. Two parts are updated while the page is open: `now`, which shows the processes, and `past`, which shows the history and changes every ten
-//! seconds.
+//! [`state_cache`] reads the state of the node, once for all viewers. [`heading`], [`issues`] and [`view`] turn it into
+//! sentences and rows, without I/O. Two parts are updated while the page is open: `now`, which shows the processes, and
+//! `past`, which shows the history and changes every ten seconds.
 
 mod backup;
 mod heading;
@@ -48,7 +48,8 @@ struct OverviewPage<'a> {
     history_html: Arc<str>,
 }
 
-/// The part that changes only every ten seconds ([`state_cache::Sample`]). It is the same for all readers of one language.
+/// The part that changes only every ten seconds ([`state_cache::Sample`]). It is the same for all readers of one
+/// language.
 #[derive(Template)]
 #[template(path = "overview/history.html")]
 struct HistoryPart<'a> {
@@ -69,7 +70,9 @@ async fn show(State(pages): State<Pages>, RawQuery(query): RawQuery, headers: He
     let history_html = if heading.is_first_use {
         "".into()
     } else {
-        pages.state_cache.rendered((t, selected_span), &state.sample, || render_history(&pages, &ctx, selected_span, &state.sample))
+        pages
+            .state_cache
+            .rendered((t, selected_span), &state.sample, || render_history(&pages, &ctx, selected_span, &state.sample))
     };
     let mut issues = collect_issues(t, status, &state.sample, nodes);
     // Leave out the issue that the heading already reports.

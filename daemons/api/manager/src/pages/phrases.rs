@@ -6,7 +6,8 @@ use wk_business::erasure_steps::ERASURE_BAN_REASON;
 
 use super::lang::Lang;
 
-/// Sentences in both languages. `{}` is a placeholder for a variable part, which is translated too. The first match is used.
+/// Sentences in both languages. `{}` is a placeholder for a variable part, which is translated too. The first match is
+/// used.
 const PHRASES: &[(&str, &str)] = &[
     ("no answer within {} s", "{} 秒内没有响应"),
     (ERASURE_BAN_REASON, "正在清除"),
@@ -15,7 +16,10 @@ const PHRASES: &[(&str, &str)] = &[
     ("{}; next try in {} s; crash loop", "{}；{} 秒后重试；反复崩溃"),
     ("{}; next try in {} s", "{}；{} 秒后重试"),
     ("{}; not restarted, `wkctl start` tries again", "{}；不再自动重启，可用 `wkctl start` 重试"),
-    ("crash loop: {} crashes within {} s, the last one: {}; it is tried again", "反复崩溃：{} 次（{} 秒内），最近一次：{}；会继续重试"),
+    (
+        "crash loop: {} crashes within {} s, the last one: {}; it is tried again",
+        "反复崩溃：{} 次（{} 秒内），最近一次：{}；会继续重试",
+    ),
     ("exit 64 (usage)", "退出码 64（参数错误）"),
     ("exit 75 (temporary failure)", "退出码 75（暂时失败）"),
     ("exit 77 (permission denied)", "退出码 77（权限不足）"),
@@ -66,19 +70,26 @@ const PHRASES: &[(&str, &str)] = &[
     ("the supervisor is ending", "supervisor 正在退出"),
     // Disks and certificates.
     (
-        "the disk of {} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until there is room. Delete \
-         or move files, or enlarge the disk, or lower storage.diskReserve: the whole disk has {} MB",
-        "{} 所在磁盘即将写满：剩余 {} MB，storage.diskReserve 保留 {} MB；空间足够前此处不会存储消息。请删除或移走文件、扩大磁盘，或调低 storage.diskReserve：磁盘共 {} MB",
+        "the disk of {} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until \
+         there is room. Delete or move files, or enlarge the disk, or lower storage.diskReserve: the whole disk has {} \
+         MB",
+        "{} 所在磁盘即将写满：剩余 {} MB，storage.diskReserve 保留 {} MB；空间足够前此处不会存储消息。\
+         请删除或移走文件、扩大磁盘，或调低 storage.diskReserve：磁盘共 {} MB",
     ),
     (
-        "the disk of {} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until there is room. Delete \
-         or move files, or enlarge the disk",
-        "{} 所在磁盘即将写满：剩余 {} MB，storage.diskReserve 保留 {} MB；空间足够前此处不会存储消息。请删除或移走文件，或扩大磁盘",
+        "the disk of {} is nearly full: {} MB free, storage.diskReserve keeps {} MB; no message is stored here until \
+         there is room. Delete or move files, or enlarge the disk",
+        "{} 所在磁盘即将写满：剩余 {} MB，storage.diskReserve 保留 {} MB；空间足够前此处不会存储消息。\
+         请删除或移走文件，或扩大磁盘",
     ),
     ("the certificate in {} ends on {}: renew it", "证书 {} 将于 {} 到期：请续期"),
-    ("the certificate in {} has ended on {}, clients refuse it: renew it", "证书 {} 已于 {} 到期，客户端会拒绝：请续期"),
     (
-        "the certificate in {} begins on {}, clients refuse it: look at the clock of this machine, or use another one until then",
+        "the certificate in {} has ended on {}, clients refuse it: renew it",
+        "证书 {} 已于 {} 到期，客户端会拒绝：请续期",
+    ),
+    (
+        "the certificate in {} begins on {}, clients refuse it: look at the clock of this machine, or use another one \
+         until then",
         "证书 {} 自 {} 起生效，客户端会拒绝：请检查本机时钟，或在此之前使用其他证书",
     ),
     (
@@ -131,7 +142,8 @@ impl Lang {
     }
 }
 
-/// Translates a text with the first phrase that matches. `translate_arg` translates the parts for `{}`. A text without a match stays as it is.
+/// Translates a text with the first phrase that matches. `translate_arg` translates the parts for `{}`. A text without
+/// a match stays as it is.
 fn translate_phrase(phrases: &[(&str, &str)], text: &str, translate_arg: impl Fn(&str) -> String) -> String {
     match phrases.iter().find_map(|(english, chinese)| Some((match_placeholders(english, text)?, chinese))) {
         Some((args, chinese)) => {
@@ -165,8 +177,14 @@ mod tests {
     #[test]
     fn translates_known_phrases_and_keeps_others() {
         let zh = |text| Lang::Chinese.translate(text);
-        assert_eq!(zh("crash loop: it ended with code 3; the next try comes after 5 minutes"), "反复崩溃：已结束，退出码 3；5 分钟后重试");
-        assert_eq!(zh("Send: plugin does not answer in time; 12 messages wait"), "Send：插件没有及时响应；12 条消息等待中");
+        assert_eq!(
+            zh("crash loop: it ended with code 3; the next try comes after 5 minutes"),
+            "反复崩溃：已结束，退出码 3；5 分钟后重试"
+        );
+        assert_eq!(
+            zh("Send: plugin does not answer in time; 12 messages wait"),
+            "Send：插件没有及时响应；12 条消息等待中"
+        );
         assert_eq!(zh("http: Connection refused (os error 111)"), "HTTP：连接被拒绝");
         assert_eq!(
             zh("exit 78 (configuration refused); next try in 12.0 s; crash loop"),
@@ -181,9 +199,13 @@ mod tests {
     #[test]
     fn translates_the_full_disk_message() {
         for total_bytes in [1 << 30, 1 << 40] {
-            let disk_space = wk_config::DiskSpace { folder: "/srv/im".into(), free_bytes: 5 << 20, used_bytes: 0, total_bytes };
+            let disk_space =
+                wk_config::DiskSpace { folder: "/srv/im".into(), free_bytes: 5 << 20, used_bytes: 0, total_bytes };
             let translated = Lang::Chinese.translate(&disk_space.full_message(1 << 30));
-            assert!(translated.starts_with("/srv/im 所在磁盘即将写满：剩余 5 MB") && !translated.contains("disk has"), "{translated}");
+            assert!(
+                translated.starts_with("/srv/im 所在磁盘即将写满：剩余 5 MB") && !translated.contains("disk has"),
+                "{translated}"
+            );
         }
     }
 

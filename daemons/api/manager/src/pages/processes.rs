@@ -1,5 +1,5 @@
-//! `/web/processes`: state of each process, the reason, and what to do. The supervisor has all data and carries out all commands. These
-//! files turn its answers into sentences.
+//! `/web/processes`: state of each process, the reason, and what to do. The supervisor has all data and carries out all
+//! commands. These files turn its answers into sentences.
 
 mod dialog;
 mod explanation;
@@ -44,13 +44,16 @@ const COUNTERS_COOKIE: &str = "wk_counted";
 const SUPERVISOR: &str = "supervisor";
 
 pub(super) fn routes() -> Router<Pages> {
-    Router::new().route("/web/processes", get(show_list).post(forms::handle_action)).route("/web/processes/{name}", get(show_process))
+    Router::new()
+        .route("/web/processes", get(show_list).post(forms::handle_action))
+        .route("/web/processes/{name}", get(show_process))
 }
 
-/// Returns whether the page shows a button that kills this process. The button appears only with `demo.kill`, and only for workers, because clients
-/// would notice if another daemon were killed.
+/// Returns whether the page shows a button that kills this process. The button appears only with `demo.kill`, and only
+/// for workers, because clients would notice if another daemon were killed.
 fn can_kill(pages: &Pages, name: &str) -> bool {
-    pages.config.monitoring.demo_kill && name.parse::<InstanceName>().is_ok_and(|name| matches!(name.daemon, Daemon::Worker(_)))
+    pages.config.monitoring.demo_kill
+        && name.parse::<InstanceName>().is_ok_and(|name| matches!(name.daemon, Daemon::Worker(_)))
 }
 
 /// Reads the current counters of the gateways.
@@ -80,12 +83,19 @@ struct UptimeBar {
 impl UptimeBar {
     /// `up_ms` is the uptime of a process that was never restarted. It gives the start of the bar if no event does.
     fn new(timeline: Option<&Timeline>, up_ms: Option<u64>, axis: &Axis) -> Self {
-        let since_ms =
-            timeline.and_then(|timeline| timeline.since_ms).or_else(|| up_ms.map(|up_ms| axis.to_ms.saturating_sub_unsigned(up_ms)));
+        let since_ms = timeline
+            .and_then(|timeline| timeline.since_ms)
+            .or_else(|| up_ms.map(|up_ms| axis.to_ms.saturating_sub_unsigned(up_ms)));
         let since_ms = since_ms.unwrap_or(i64::MIN).max(axis.from_ms);
         let outages = timeline.map_or(&[][..], |timeline| &timeline.outages);
-        let gap = |outage: &Outage| (axis.position(&outage.from_ms), axis.width(&outage.from_ms, &outage.to_ms.unwrap_or(axis.to_ms)));
-        Self { x: axis.position(&since_ms), width: axis.width(&since_ms, &axis.to_ms), gaps: outages.iter().map(gap).collect() }
+        let gap = |outage: &Outage| {
+            (axis.position(&outage.from_ms), axis.width(&outage.from_ms, &outage.to_ms.unwrap_or(axis.to_ms)))
+        };
+        Self {
+            x: axis.position(&since_ms),
+            width: axis.width(&since_ms, &axis.to_ms),
+            gaps: outages.iter().map(gap).collect(),
+        }
     }
 }
 
@@ -161,8 +171,17 @@ async fn show_list(State(pages): State<Pages>, ctx: PageContext, headers: Header
     show(&pages, &ctx, &headers, "").await
 }
 
-async fn show_process(State(pages): State<Pages>, Path(name): Path<String>, ctx: PageContext, headers: HeaderMap) -> Response {
-    if ctx.query_param("log") == "1" { log::show(&pages, &ctx, &name).await } else { show(&pages, &ctx, &headers, &name).await }
+async fn show_process(
+    State(pages): State<Pages>,
+    Path(name): Path<String>,
+    ctx: PageContext,
+    headers: HeaderMap,
+) -> Response {
+    if ctx.query_param("log") == "1" {
+        log::show(&pages, &ctx, &name).await
+    } else {
+        show(&pages, &ctx, &headers, &name).await
+    }
 }
 
 /// Shows the page with one process selected. If `requested` is empty, the process with the worst problem is selected.
@@ -177,7 +196,11 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
         None => ProcessManager::SupervisorDown,
     };
     let status = state.status.or_else(|| status_from_table(&pages.node_table.get()).map(Arc::new)).unwrap_or_default();
-    let name = if requested.is_empty() { summary::most_relevant(&status).map_or("", |instance| instance.name.as_str()) } else { requested };
+    let name = if requested.is_empty() {
+        summary::most_relevant(&status).map_or("", |instance| instance.name.as_str())
+    } else {
+        requested
+    };
     let exists = name == SUPERVISOR || status.instances.iter().any(|instance| instance.name == name);
     let has_supervisor = manager == ProcessManager::Supervisor;
     let load_roll = async {
@@ -191,20 +214,28 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
         match has_supervisor && exists && ctx.should_render("detail") {
             true if name == SUPERVISOR => supervisor_detail(ctx, &status, supervisor.clone()).await,
             true => {
-                let reply = pages.state_cache.explanations(name, state.fetched_at, fetch_explanation(name, supervisor.clone())).await;
+                let reply = pages
+                    .state_cache
+                    .explanations(name, state.fetched_at, fetch_explanation(name, supervisor.clone()))
+                    .await;
                 process_detail(pages, ctx, name, &status, &reply)
             }
             false => Detail { name: name.to_owned(), ..Detail::default() },
         }
     };
     let (roll, mut detail) = join(load_roll, detail).await;
-    let dialog =
-        if has_supervisor && ctx.should_render("") { dialog::from_query(pages, ctx, &status, requested).await } else { Dialog::Closed };
+    let dialog = if has_supervisor && ctx.should_render("") {
+        dialog::from_query(pages, ctx, &status, requested).await
+    } else {
+        Dialog::Closed
+    };
     let events = &state.sample.events;
     let recent_events = events.get(events.partition_point(|event| event.wall_ms < axis.from_ms)..).unwrap_or_default();
     let timelines = build_timelines(recent_events);
-    if let Some((since_ms, count)) =
-        timelines.get(name).and_then(Timeline::crash_streak).filter(|_| detail.explanation.severity == Severity::Critical)
+    if let Some((since_ms, count)) = timelines
+        .get(name)
+        .and_then(Timeline::crash_streak)
+        .filter(|_| detail.explanation.severity == Severity::Critical)
     {
         detail.crashes = t.crashes(count, ctx.time_html(&since_ms));
     }
@@ -239,25 +270,39 @@ async fn show(pages: &Pages, ctx: &PageContext, headers: &HeaderMap, requested: 
 
 /// Lists the processes of the other nodes, as those nodes report them. Nodes that do not answer are left out.
 fn remote_nodes(t: Lang, reply: &NodesReply) -> Vec<RemoteNode> {
-    let is_unreachable = |id: u32| reply.troubles.iter().any(|trouble| trouble.node == id && trouble.kind() == TroubleKind::Away);
+    let is_unreachable =
+        |id: u32| reply.troubles.iter().any(|trouble| trouble.node == id && trouble.kind() == TroubleKind::Away);
     let remote_nodes = reply.nodes.iter().filter(|node| node.id != reply.node && !is_unreachable(node.id));
     let row = |process: &Instance| {
         let (name, crash_loop) = (process.name.clone(), process.crash_loop);
-        let instance = InstanceStatus { name, crash_loop, state: process.state, wanted: true, ..InstanceStatus::default() };
-        let is_standby =
-            instance.state() == RowState::Ready && !matches!(instance.name.split('@').next(), Some("cluster" | "gateway" | "api"));
-        let (severity, label) =
-            if is_standby { (Severity::Info, t.standby().to_owned()) } else { summary::state_label(t, &instance, None) };
+        let instance =
+            InstanceStatus { name, crash_loop, state: process.state, wanted: true, ..InstanceStatus::default() };
+        let is_standby = instance.state() == RowState::Ready
+            && !matches!(instance.name.split('@').next(), Some("cluster" | "gateway" | "api"));
+        let (severity, label) = if is_standby {
+            (Severity::Info, t.standby().to_owned())
+        } else {
+            summary::state_label(t, &instance, None)
+        };
         (instance.name, severity, label)
     };
     remote_nodes.map(|node| RemoteNode { node: node.id, rows: node.processes.iter().map(row).collect() }).collect()
 }
 
 /// Returns the upgrade to show. `own_roll`: the cookie of an upgrade that this browser has started.
-async fn current_roll(pages: &Pages, mut supervisor: Supervisor, own_roll: Option<String>, status: &Snapshot) -> Option<Roll> {
+async fn current_roll(
+    pages: &Pages,
+    mut supervisor: Supervisor,
+    own_roll: Option<String>,
+    status: &Snapshot,
+) -> Option<Roll> {
     let own_roll = own_roll.and_then(|text| roll::decode_cookie(&text));
     // The result of a finished upgrade is only shown in the browser that started it.
-    let ops = if own_roll.is_some() { call_with_timeout(supervisor.ops(OpsRequest {})).await.ok()?.ops } else { status.ops.clone() };
+    let ops = if own_roll.is_some() {
+        call_with_timeout(supervisor.ops(OpsRequest {})).await.ok()?.ops
+    } else {
+        status.ops.clone()
+    };
     let op = roll::find_roll(&ops, own_roll.map(|(op, _)| op))?;
     let events = roll::past_events(supervisor, op.op);
     match own_roll.filter(|(own_roll, _)| *own_roll == op.op) {
@@ -296,13 +341,15 @@ fn table_rows(
             crashes: instance.restarts,
             cpu: or_dash(summary::format_cpu(cpu)),
             memory: or_dash(t.bytes(instance.memory_bytes)),
-            memory_percent: (instance.memory_max > 0).then(|| (instance.memory_bytes * 100 / instance.memory_max).min(100)),
+            memory_percent: (instance.memory_max > 0)
+                .then(|| (instance.memory_bytes * 100 / instance.memory_max).min(100)),
         }
     });
     rows.collect()
 }
 
-/// Formats an age for the table. All ages below 10 s get the same text, so that the cell does not change with every update.
+/// Formats an age for the table. All ages below 10 s get the same text, so that the cell does not change with every
+/// update.
 fn format_uptime(t: Lang, ms: u64) -> String {
     if ms < 10_000 { t.below_ten_s().to_owned() } else { t.duration(ms) }
 }
@@ -310,13 +357,20 @@ fn format_uptime(t: Lang, ms: u64) -> String {
 /// Describes the supervisor itself.
 async fn supervisor_detail(ctx: &PageContext, status: &Snapshot, supervisor: Supervisor) -> Detail {
     let t = ctx.t;
-    let mut facts =
-        vec![("PID", status.supervisor_pid.to_string()), (t.data(), status.data_dir.clone()), (t.limits(), status.containment.clone())];
+    let mut facts = vec![
+        ("PID", status.supervisor_pid.to_string()),
+        (t.data(), status.data_dir.clone()),
+        (t.limits(), status.containment.clone()),
+    ];
     if !status.waiting_keys.is_empty() {
         facts.push((t.outdated(), t.config_pending(status.waiting_keys.join(", "))));
     }
     let refused = !status.config_refused.is_empty();
-    let summary = if refused { t.config_file_refused().to_owned() } else { t.ready_for(explanation::format_age(t, status.up_ms)) };
+    let summary = if refused {
+        t.config_file_refused().to_owned()
+    } else {
+        t.ready_for(explanation::format_age(t, status.up_ms))
+    };
     let explanation = Explanation {
         severity: if refused { Severity::Warning } else { Severity::Normal },
         summary,
@@ -374,11 +428,18 @@ fn process_facts(t: Lang, reply: &WhyReply, instance: &InstanceStatus) -> Vec<(&
     if !instance.means.is_empty() {
         facts.push((
             t.mechanism(),
-            if instance.means_why.is_empty() { instance.means.clone() } else { format!("{}: {}", instance.means, instance.means_why) },
+            if instance.means_why.is_empty() {
+                instance.means.clone()
+            } else {
+                format!("{}: {}", instance.means, instance.means_why)
+            },
         ));
     }
     for pending in &instance.pending_restart {
-        facts.push((t.outdated(), if pending == "binary" { t.outdated_program() } else { t.outdated_config() }.to_owned()));
+        facts.push((
+            t.outdated(),
+            if pending == "binary" { t.outdated_program() } else { t.outdated_config() }.to_owned(),
+        ));
     }
     facts
 }
@@ -391,7 +452,10 @@ mod tests {
     fn uptime_bar_starts_at_uptime_without_events() {
         let axis = Axis::new(Span::Hour, 7_200_000);
         let width = |timeline, up_ms| UptimeBar::new(timeline, up_ms, &axis).width;
-        assert_eq!((width(None, Some(360_000)), width(None, None)), (axis.width(&6_840_000, &7_200_000), axis.width(&0, &7_200_000)));
+        assert_eq!(
+            (width(None, Some(360_000)), width(None, None)),
+            (axis.width(&6_840_000, &7_200_000), axis.width(&0, &7_200_000))
+        );
         let timeline = Timeline { since_ms: Some(5_400_000), ..Timeline::default() };
         assert_eq!(width(Some(&timeline), Some(5)), axis.width(&5_400_000, &7_200_000), "what is known counts");
     }

@@ -9,11 +9,16 @@ use super::names;
 texts! {
     refused_no_member(user, channel) = "{user} is not a member of {channel}", "{user} 不是 {channel} 的成员";
     refused_denied(user, channel) = "{user} is on the deny list of {channel}", "{user} 在 {channel} 的黑名单中";
-    refused_not_allowed(user, channel) = "{user} is not on the allow list of {channel}", "{user} 不在 {channel} 的白名单中";
-    refused_by_rule(user, channel) = "a plugin, your hook or the demo does not let {user} write to {channel}", "插件、钩子或演示不允许 {user} 向 {channel} 发送";
-    refused_by_plugin(plugin, user, channel) = "plugin {plugin} does not let {user} write to {channel}", "插件 {plugin} 不允许 {user} 向 {channel} 发送";
-    refused_by_hook(user, channel) = "your hook does not let {user} write to {channel}", "钩子不允许 {user} 向 {channel} 发送";
-    refused_plugin_timeout(plugin) = "plugin {plugin} does not answer, and its sender may try again", "插件 {plugin} 没有响应，发送者可重试";
+    refused_not_allowed(user, channel) = "{user} is not on the allow list of {channel}",
+        "{user} 不在 {channel} 的白名单中";
+    refused_by_rule(user, channel) = "a plugin, your hook or the demo does not let {user} write to {channel}",
+        "插件、钩子或演示不允许 {user} 向 {channel} 发送";
+    refused_by_plugin(plugin, user, channel) = "plugin {plugin} does not let {user} write to {channel}",
+        "插件 {plugin} 不允许 {user} 向 {channel} 发送";
+    refused_by_hook(user, channel) = "your hook does not let {user} write to {channel}",
+        "钩子不允许 {user} 向 {channel} 发送";
+    refused_plugin_timeout(plugin) = "plugin {plugin} does not answer, and its sender may try again",
+        "插件 {plugin} 没有响应，发送者可重试";
     refused_no_channel(channel) = "there is no channel {channel}", "没有频道 {channel}";
     refused_bad_id(channel) = "{channel} is not a valid channel id", "{channel} 不是有效的频道 ID";
     refused_channel_type(channel) = "{channel} takes no messages", "{channel} 不接受消息";
@@ -22,7 +27,8 @@ texts! {
     refused_muted(user) = "{user} is muted", "{user} 已被禁言";
     refused_undecodable(user) = "what {user} sent cannot be decrypted or read", "{user} 发送的内容无法解密或读取";
     refused_rate_limit(user) = "{user} sent too much at once", "{user} 发送过于频繁";
-    refused_timeout(user) = "this node could not take it in time, and {user} was told to send it again", "本节点未能及时处理，已提示 {user} 重新发送";
+    refused_timeout(user) = "this node could not take it in time, and {user} was told to send it again",
+        "本节点未能及时处理，已提示 {user} 重新发送";
     refused_other(code) = "reason {code}", "原因 {code}";
     unknown_sender = "its sender", "发送者";
     unknown_channel = "its channel", "该频道";
@@ -39,12 +45,18 @@ pub(crate) struct RefusalContext<'a> {
 
 /// Describes the reason: `ann is not a member of team`.
 pub(super) fn describe_refusal(t: Lang, reason: Reason, context: RefusalContext<'_>) -> String {
-    let name_or = |name: &str, fallback: &str| if name.is_empty() { fallback.to_owned() } else { names::inline_name(name) };
-    let (sender, channel) = (name_or(context.sender, t.unknown_sender()), name_or(context.channel, t.unknown_channel()));
+    let name_or =
+        |name: &str, fallback: &str| if name.is_empty() { fallback.to_owned() } else { names::inline_name(name) };
+    let (sender, channel) =
+        (name_or(context.sender, t.unknown_sender()), name_or(context.channel, t.unknown_channel()));
     match reason {
         _ if context.refused_by == BEFORE_SEND_HOOK => t.refused_by_hook(sender, channel),
-        Reason::SYSTEM_ERROR if !context.refused_by.is_empty() => t.refused_plugin_timeout(names::inline_name(context.refused_by)),
-        _ if !context.refused_by.is_empty() => t.refused_by_plugin(names::inline_name(context.refused_by), sender, channel),
+        Reason::SYSTEM_ERROR if !context.refused_by.is_empty() => {
+            t.refused_plugin_timeout(names::inline_name(context.refused_by))
+        }
+        _ if !context.refused_by.is_empty() => {
+            t.refused_by_plugin(names::inline_name(context.refused_by), sender, channel)
+        }
         Reason::SUBSCRIBER_NOT_EXIST => t.refused_no_member(sender, channel),
         Reason::IN_BLACKLIST => t.refused_denied(sender, channel),
         Reason::NOT_IN_WHITELIST => t.refused_not_allowed(sender, channel),
@@ -71,7 +83,10 @@ mod tests {
         let t = Lang::English;
         let context = RefusalContext { sender: "ann", channel: "team", refused_by: "" };
         let by_plugin = RefusalContext { refused_by: "wk.plugin.wordfilter", ..context };
-        assert_eq!(describe_refusal(t, Reason::NOT_ALLOW_SEND, by_plugin), "plugin wk.plugin.wordfilter does not let ann write to team");
+        assert_eq!(
+            describe_refusal(t, Reason::NOT_ALLOW_SEND, by_plugin),
+            "plugin wk.plugin.wordfilter does not let ann write to team"
+        );
         assert_eq!(
             describe_refusal(t, Reason::NOT_ALLOW_SEND, RefusalContext { refused_by: BEFORE_SEND_HOOK, ..context }),
             "your hook does not let ann write to team"

@@ -1,5 +1,5 @@
-//! Duration and reason of a ban or mute: reads them from a form (`templates/restriction_fields.html`), and formats them as a sentence. Used by the pages of
-//! users and channels.
+//! Duration and reason of a ban or mute: reads them from a form (`templates/restriction_fields.html`), and formats them
+//! as a sentence. Used by the pages of users and channels.
 
 use wk_business::restrictions::{self, Kind};
 use wk_business::text::{format_minute, unix_ms};
@@ -48,14 +48,19 @@ pub(super) fn describe_expiry(t: Lang, kind: Kind, restriction: &Bar, now_ms: i6
     let label = if kind == Kind::Ban { t.restricted_banned() } else { t.restricted_muted() };
     match restriction.until_ms {
         0 => t.restricted_indefinitely(label),
-        end_ms => t.restricted_until(label, format_minute(end_ms), t.duration(end_ms.saturating_sub(now_ms).max(0).unsigned_abs())),
+        end_ms => t.restricted_until(
+            label,
+            format_minute(end_ms),
+            t.duration(end_ms.saturating_sub(now_ms).max(0).unsigned_abs()),
+        ),
     }
 }
 
 /// Adds reason and author to [`describe_expiry`], if they are known.
 pub(super) fn describe_restriction(t: Lang, kind: Kind, restriction: &Bar, now_ms: i64) -> String {
     let text = describe_expiry(t, kind, restriction, now_ms);
-    let text = if restriction.reason.is_empty() { text } else { t.restricted_because(text, inline_name(&restriction.reason)) };
+    let text =
+        if restriction.reason.is_empty() { text } else { t.restricted_because(text, inline_name(&restriction.reason)) };
     if restriction.by.is_empty() { text } else { t.restricted_by(text, inline_name(&restriction.by)) }
 }
 
@@ -67,7 +72,10 @@ mod tests {
     fn description_has_expiry_reason_and_author() {
         let t = Lang::English;
         let one_day = Bar { until_ms: 86_400_000, reason: "spam".into(), by: "ann".into(), ..Bar::default() };
-        assert_eq!(describe_restriction(t, Kind::Ban, &one_day, 0), "banned until 1970-01-02 00:00 UTC, 24 h left, because: spam (by ann)");
+        assert_eq!(
+            describe_restriction(t, Kind::Ban, &one_day, 0),
+            "banned until 1970-01-02 00:00 UTC, 24 h left, because: spam (by ann)"
+        );
         assert_eq!(describe_restriction(t, Kind::Mute, &Bar::default(), 0), "muted until somebody lifts it");
         assert!(
             new_restriction("24", "spam", "ann").unwrap().until_ms > unix_ms()

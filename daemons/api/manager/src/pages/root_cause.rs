@@ -9,8 +9,8 @@ use super::path;
 
 /// Maximum normal start time. A process that takes longer counts as a problem. Unit: ms.
 const STARTUP_MS_MAX: u64 = 3_000;
-/// In a crash loop, a process ends at least every 12 s (`supervisor/src/resource_limits.rs`). A process that has run for longer than this counts as recovered.
-/// Unit: ms.
+/// In a crash loop, a process ends at least every 12 s (`supervisor/src/resource_limits.rs`). A process that has run
+/// for longer than this counts as recovered. Unit: ms.
 const STABLE_UPTIME_MS: u64 = 15_000;
 
 /// A process problem that clients notice, in words.
@@ -23,16 +23,21 @@ pub struct ProcessProblem {
     pub href: String,
 }
 
-/// Returns the process problem with the greatest effect on clients. `None`: clients are not affected, or the node is only starting.
+/// Returns the process problem with the greatest effect on clients. `None`: clients are not affected, or the node is
+/// only starting.
 pub fn worst_failing(status: &Snapshot) -> Option<&InstanceStatus> {
-    let failing = status.instances.iter().filter(|instance| is_failing(instance)).min_by_key(|instance| impact_rank(instance))?;
+    let failing =
+        status.instances.iter().filter(|instance| is_failing(instance)).min_by_key(|instance| impact_rank(instance))?;
     (status.admitted || !is_starting(failing)).then_some(failing)
 }
 
 /// Returns all processes whose problems affect clients, the worst first.
 pub fn all_failing(status: &Snapshot) -> Vec<&InstanceStatus> {
-    let mut failing: Vec<_> =
-        status.instances.iter().filter(|instance| is_failing(instance) && (status.admitted || !is_starting(instance))).collect();
+    let mut failing: Vec<_> = status
+        .instances
+        .iter()
+        .filter(|instance| is_failing(instance) && (status.admitted || !is_starting(instance)))
+        .collect();
     failing.sort_by_key(|instance| impact_rank(instance));
     failing
 }
@@ -52,8 +57,8 @@ pub fn is_waiting_for_other(instance: &InstanceStatus) -> bool {
     instance.why.starts_with("waits for ") || instance.why.starts_with("what it needs is away")
 }
 
-/// Returns whether the process crashes again and again. The flag of the supervisor stays set until a minute has passed without a crash. This function
-/// returns false earlier, when the process has run for a while.
+/// Returns whether the process crashes again and again. The flag of the supervisor stays set until a minute has passed
+/// without a crash. This function returns false earlier, when the process has run for a while.
 pub(crate) fn is_crash_looping(instance: &InstanceStatus) -> bool {
     instance.crash_loop && !(instance.state() == State::Ready && instance.up_ms >= STABLE_UPTIME_MS)
 }
@@ -75,7 +80,8 @@ fn is_failing(instance: &InstanceStatus) -> bool {
 
 /// Returns whether the process is starting, and has not failed yet.
 fn is_starting(instance: &InstanceStatus) -> bool {
-    !is_crash_looping(instance) && matches!(instance.state(), State::Blocked | State::Waiting | State::Spawning | State::Starting)
+    !is_crash_looping(instance)
+        && matches!(instance.state(), State::Blocked | State::Waiting | State::Spawning | State::Starting)
 }
 
 /// Returns the position in the order of effect on clients. 0: the greatest effect.
@@ -109,7 +115,11 @@ pub fn describe(t: Lang, instance: &InstanceStatus) -> ProcessProblem {
         State::Suspect => t.is_not_responding(&instance.name),
         _ => t.is_not_running(&instance.name),
     };
-    ProcessProblem { title: t.effect_and_cause(effect, state_text), text: text.into(), href: path(&["processes", &instance.name]) }
+    ProcessProblem {
+        title: t.effect_and_cause(effect, state_text),
+        text: text.into(),
+        href: path(&["processes", &instance.name]),
+    }
 }
 
 #[cfg(test)]
@@ -117,7 +127,13 @@ mod tests {
     use super::*;
 
     fn instance(name: &str, state: State, reason: &str) -> InstanceStatus {
-        InstanceStatus { name: name.into(), state: state.into(), why: reason.into(), wanted: state != State::Down, ..Default::default() }
+        InstanceStatus {
+            name: name.into(),
+            state: state.into(),
+            why: reason.into(),
+            wanted: state != State::Down,
+            ..Default::default()
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! `/web/find`, the search field of all pages. If a name matches exactly, its page is opened. Otherwise the names that begin with the search text are
-//! listed. If there are none, [`substring`] finds names that contain the text.
+//! `/web/find`, the search field of all pages. If a name matches exactly, its page is opened. Otherwise the names that
+//! begin with the search text are listed. If there are none, [`substring`] finds names that contain the text.
 
 mod substring;
 
@@ -27,7 +27,8 @@ use substring::find_substring;
 
 /// Maximum number of results, of each kind and in total.
 const HITS_MAX: usize = 20;
-/// Possible lengths of a text that identifies a message. A message id has at least 17 digits, and a `client_msg_no` usually has 32 characters.
+/// Possible lengths of a text that identifies a message. A message id has at least 17 digits, and a `client_msg_no`
+/// usually has 32 characters.
 const MESSAGE_ID_CHARS: std::ops::RangeInclusive<usize> = 17..=64;
 
 texts! {
@@ -36,7 +37,8 @@ texts! {
     find_prefix_heading(text) = "These begin with “{text}”", "以 “{text}” 开头的结果";
     find_substring_heading(text) = "These have “{text}” in them", "包含 “{text}” 的结果";
     find_no_hits(text) = "No name has “{text}” in it", "没有名称包含 “{text}”";
-    find_help = "Users, channels and processes are found by their names, a message by its id or by the number that its sender gave it.", "用户、频道和进程按名称查找；消息按 ID 或发送者的编号查找。";
+    find_help = "Users, channels and processes are found by their names, a message by its id or by the number that its \
+        sender gave it.", "用户、频道和进程按名称查找；消息按 ID 或发送者的编号查找。";
     find_by_client_msg_no = "Look for a message with this number", "查找此编号的消息";
     find_by_sender = "Find messages by sender and time", "按发送者和时间查找消息";
     find_user_online = "user, online", "用户，在线";
@@ -47,7 +49,8 @@ texts! {
     find_process = "process", "进程";
     find_message = "message", "消息";
     find_more = "There are more results: type more characters.", "还有更多：请继续输入。";
-    find_incomplete = "Not every process answers: something may be missing. Try again.", "有进程没有响应：结果可能不完整，请重试。";
+    find_incomplete = "Not every process answers: something may be missing. Try again.",
+        "有进程没有响应：结果可能不完整，请重试。";
 }
 
 /// A result.
@@ -82,13 +85,19 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let mut is_incomplete = false;
     let mut is_substring = false;
     if !search.is_empty() {
-        let (users, channels) =
-            join!(users::find_by_prefix(&*pages.monitor, &search, "", HITS_MAX), find_channels(&*pages.monitor, &search));
+        let (users, channels) = join!(
+            users::find_by_prefix(&*pages.monitor, &search, "", HITS_MAX),
+            find_channels(&*pages.monitor, &search)
+        );
         let node_table = pages.node_table.get();
         let processes = node_table.instances().map(|row| row.name.to_string()).filter(|name| name.starts_with(&search));
         (has_more, is_incomplete) = (users.has_more, users.gateway_down || users.cluster_down || channels.is_none());
         let (channels, more_channels) = channels.unwrap_or_default();
-        hits.extend(processes.map(|name| Hit { href: path(&["processes", &name]), kind_label: t.find_process().to_owned(), name }));
+        hits.extend(processes.map(|name| Hit {
+            href: path(&["processes", &name]),
+            kind_label: t.find_process().to_owned(),
+            name,
+        }));
         hits.extend(user_hits(t, users));
         hits.extend(channels.into_iter().map(|channel| channel_hit(t, channel)));
         if hits.is_empty() && !is_incomplete {
@@ -119,8 +128,8 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     ctx.render(&SearchPage { ctx: &ctx, t, heading, message_href, hits, has_more, is_incomplete }, &[])
 }
 
-/// Removes results that link to the same page. A user can be found twice, because the user's allow and deny lists are stored as a channel with the
-/// same name.
+/// Removes results that link to the same page. A user can be found twice, because the user's allow and deny lists are
+/// stored as a channel with the same name.
 fn dedup_by_href(hits: &mut Vec<Hit>) {
     let mut seen = HashSet::new();
     hits.retain(|hit| seen.insert(hit.href.clone()));
@@ -130,7 +139,8 @@ fn user_hit(t: Lang, uid: String) -> Hit {
     Hit { href: users::user_url(&uid), kind_label: t.find_user().to_owned(), name: uid }
 }
 
-/// Returns the URL of an exact match, if there is only one. If no name is exactly the same, upper and lower case are ignored.
+/// Returns the URL of an exact match, if there is only one. If no name is exactly the same, upper and lower case are
+/// ignored.
 fn exact_match<'a>(hits: &'a [Hit], search: &str) -> Option<&'a str> {
     let unique_match = |is_same: &dyn Fn(&str) -> bool| {
         let mut matching = hits.iter().filter(|hit| is_same(&hit.name));
@@ -155,7 +165,8 @@ fn user_hits(t: Lang, found: FoundUsers) -> impl Iterator<Item = Hit> {
 /// Returns channels whose id begins with `prefix`, and whether there are more. `None`: the cluster does not answer.
 async fn find_channels(monitor: &dyn Monitor, prefix: &str) -> Option<(Vec<ChannelRef>, bool)> {
     let (limit, last_bucket) = (u32::try_from(HITS_MAX).unwrap_or(u32::MAX), Some(u32::from(BUCKETS) - 1));
-    let request = ChannelsRequest { limit, prefix: prefix.to_owned(), through: last_bucket, ..ChannelsRequest::default() };
+    let request =
+        ChannelsRequest { limit, prefix: prefix.to_owned(), through: last_bucket, ..ChannelsRequest::default() };
     let reply = timeout(PAGE_DEADLINE, monitor.channels(request)).await.ok()?;
     let reply = reply.inspect_err(|err| tracing::debug!(%err, "channels cannot be listed")).ok()?;
     let has_more = !reply.next.is_empty();
@@ -173,12 +184,18 @@ fn channel_hit(t: Lang, channel: ChannelRef) -> Hit {
     Hit { href: path(&["channels", &kind.to_string(), &channel.id]), kind_label, name: channel.id }
 }
 
-/// Returns a result for a text that looks like a message id or a `client_msg_no`. The page of the message does the search.
+/// Returns a result for a text that looks like a message id or a `client_msg_no`. The page of the message does the
+/// search.
 fn message_hit(t: Lang, search: &str) -> Option<Hit> {
-    let looks_like_id = MESSAGE_ID_CHARS.contains(&search.len()) && search.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+    let looks_like_id =
+        MESSAGE_ID_CHARS.contains(&search.len()) && search.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
     // Some programs round ids when they print them.
     let is_message_id = looks_like_id || RequestedId::parse_number(search).is_some_and(|id| !id.is_exact());
-    is_message_id.then(|| Hit { name: search.to_owned(), kind_label: t.find_message().to_owned(), href: path(&["messages", search]) })
+    is_message_id.then(|| Hit {
+        name: search.to_owned(),
+        kind_label: t.find_message().to_owned(),
+        href: path(&["messages", search]),
+    })
 }
 
 #[cfg(test)]
@@ -190,7 +207,12 @@ mod tests {
         let hit = |name: &str, href: &str| Hit { name: name.into(), kind_label: String::new(), href: href.into() };
         let hits = [hit("ann", "/a"), hit("anna", "/b"), hit("team", "/c"), hit("team", "/d")];
         assert_eq!(
-            (exact_match(&hits, "ann"), exact_match(&hits, "team"), exact_match(&hits, "an"), exact_match(&hits, "ANN")),
+            (
+                exact_match(&hits, "ann"),
+                exact_match(&hits, "team"),
+                exact_match(&hits, "an"),
+                exact_match(&hits, "ANN")
+            ),
             (Some("/a"), None, None, Some("/a"))
         );
         // The lists of a banned user are found as a channel of type 1.

@@ -1,4 +1,5 @@
-//! The current configuration, and the source of each value: file, environment, flag or default. All data comes from the supervisor.
+//! The current configuration, and the source of each value: file, environment, flag or default. All data comes from the
+//! supervisor.
 //!
 //! [`state`] describes the state of the configuration, [`bundle`] creates the support bundle.
 
@@ -36,7 +37,8 @@ texts! {
     settings_source_default = "default", "默认值";
     settings_derived = "follows from others", "由其他设置得出";
     settings_empty = "empty", "空";
-    settings_value_pending = "another value waits for the next start of the supervisor", "新值在 supervisor 下次启动后生效";
+    settings_value_pending = "another value waits for the next start of the supervisor",
+        "新值在 supervisor 下次启动后生效";
     settings_reload = "Read again…", "重新读取…";
     settings_reload_title = "Read the configuration again?", "重新读取配置？";
     settings_reload_nothing = "No key differs from the settings in force.", "没有变化的键。";
@@ -45,12 +47,15 @@ texts! {
     settings_reload_supervisor = "with the next start of the supervisor", "supervisor 下次启动后生效";
     settings_reload_submit = "Read", "读取";
     settings_reload_apply = "Read and restart", "读取并重启";
-    settings_reload_restarts(names) = "“Read and restart” restarts {names}, one after the other.", "“读取并重启”会依次重启 {names}。";
-    settings_reload_clients = "Clients of the gateway wait for a moment. They have to connect again only where its addresses or limits change.", "gateway 的客户端会短暂等待。只有其地址或限制改变时才需要重新连接。";
+    settings_reload_restarts(names) = "“Read and restart” restarts {names}, one after the other.",
+        "“读取并重启”会依次重启 {names}。";
+    settings_reload_clients = "Clients of the gateway wait for a moment. They have to connect again only where its \
+        addresses or limits change.", "gateway 的客户端会短暂等待。只有其地址或限制改变时才需要重新连接。";
     settings_reloaded = "The configuration was read.", "配置已读取。";
     settings_log = "Log level…", "日志级别…";
     settings_log_title = "Log more for 10 minutes?", "在 10 分钟内记录更多日志？";
-    settings_log_help = "After that, each process returns to its normal level. “debug” names users and channels; “trace” slows a busy node.", "之后各进程会自动恢复。“debug”会记录用户和频道的名称；“trace”会使繁忙的节点变慢。";
+    settings_log_help = "After that, each process returns to its normal level. “debug” names users and channels; \
+        “trace” slows a busy node.", "之后各进程会自动恢复。“debug”会记录用户和频道的名称；“trace”会使繁忙的节点变慢。";
     settings_log_process = "Process", "进程";
     settings_log_all = "all", "全部";
     settings_log_level = "Level", "级别";
@@ -58,7 +63,10 @@ texts! {
     settings_log_done(details) = "For 10 minutes: {details}", "10 分钟内有效：{details}";
     settings_bundle = "Support bundle", "支持信息包";
     settings_bundle_purpose = "One file for somebody who helps you.", "提供给协助您的人的一个文件。";
-    settings_bundle_contents = "It has versions, states, events, the last 500 lines of each log, metrics and these settings. It has no message texts, no tokens and no secrets. Names of users and channels in logs are replaced by pseudonyms; look at it before you give it away.", "包含版本、状态、事件、各日志的最后 500 行、指标和这些设置。不包含消息内容、令牌和密钥。日志中的用户和频道名称会被替换为代号；提供给他人之前请先查看。";
+    settings_bundle_contents = "It has versions, states, events, the last 500 lines of each log, metrics and these \
+        settings. It has no message texts, no tokens and no secrets. Names of users and channels in logs are replaced \
+        by pseudonyms; look at it before you give it away.", "包含版本、状态、事件、各日志的最后 500 行、\
+            指标和这些设置。不包含消息内容、令牌和密钥。日志中的用户和频道名称会被替换为代号；提供给他人之前请先查看。";
     settings_bundle_submit = "Download", "下载";
     settings_failed(reason) = "Nothing was changed: {reason}", "未做任何更改：{reason}";
 }
@@ -76,7 +84,10 @@ pub(super) fn routes() -> Router<Pages> {
 }
 
 /// Returns the supervisor's answer, or an error text.
-async fn call_supervisor<T>(t: Lang, call: impl Future<Output = Result<tonic::Response<T>, Status>>) -> Result<T, String> {
+async fn call_supervisor<T>(
+    t: Lang,
+    call: impl Future<Output = Result<tonic::Response<T>, Status>>,
+) -> Result<T, String> {
     call_with_timeout(call).await.map_err(|status| describe_error(t, &status))
 }
 
@@ -118,7 +129,8 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         call_supervisor(t, status_client.status(pb::StatusRequest::default())),
         call_supervisor(t, reload_client.reload(pb::ReloadRequest { dry_run: true, apply: false })),
     );
-    let responses = SupervisorReplies { settings: settings.as_ref(), status: status.as_ref().ok(), dry_run: dry_run.as_ref().ok() };
+    let responses =
+        SupervisorReplies { settings: settings.as_ref(), status: status.as_ref().ok(), dry_run: dry_run.as_ref().ok() };
     let (search, show_all) = (ctx.query_param("q"), !ctx.query_param("all").is_empty());
     let pb::SettingsReply { settings, file } = settings.as_ref().cloned().unwrap_or_default();
     let total = u64::try_from(settings.len()).unwrap_or(0);
@@ -147,7 +159,9 @@ async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
         dialog: Some(ctx.query_param("ask"))
             .filter(|dialog| ctx.can_change(RESOURCE_NODE) && ["read", "log"].contains(&dialog.as_str()))
             .unwrap_or_default(),
-        back_href: Some(ctx.query_param("to")).filter(|to| to.starts_with("/web/")).unwrap_or_else(|| "/web/settings".to_owned()),
+        back_href: Some(ctx.query_param("to"))
+            .filter(|to| to.starts_with("/web/"))
+            .unwrap_or_else(|| "/web/settings".to_owned()),
     };
     ctx.render(&page, &[])
 }
@@ -157,7 +171,11 @@ async fn reload(State(pages): State<Pages>, form: PostedForm) -> Response {
         return refusal;
     }
     let (t, apply) = (form.ctx.t, form.field("apply") == "1");
-    let reply = call_supervisor(t, pages.control.client_for(&form.ctx.operator).reload(pb::ReloadRequest { apply, dry_run: false })).await;
+    let reply = call_supervisor(
+        t,
+        pages.control.client_for(&form.ctx.operator).reload(pb::ReloadRequest { apply, dry_run: false }),
+    )
+    .await;
     let message = match reply {
         Ok(reply) if reply.code == 0 => t.settings_reloaded().to_owned(),
         Ok(reply) => t.settings_failed(shorten(&reply.message)),
@@ -194,7 +212,8 @@ async fn download_bundle(State(pages): State<Pages>, ctx: PageContext) -> Respon
     let disposition = format!("attachment; filename=\"wukongim-node-{}.tar.gz\"", ctx.serving_node);
     match Box::pin(bundle::build_bundle(&pages, &ctx.operator)).await {
         Ok(bytes) => {
-            ([(header::CONTENT_TYPE, "application/gzip".to_owned()), (header::CONTENT_DISPOSITION, disposition)], bytes).into_response()
+            ([(header::CONTENT_TYPE, "application/gzip".to_owned()), (header::CONTENT_DISPOSITION, disposition)], bytes)
+                .into_response()
         }
         Err(err) => {
             tracing::error!(%err, "support bundle could not be made");

@@ -1,4 +1,5 @@
-//! Builds the timeline of each process from the supervisor's events: when it started, and when it was down. Does no I/O.
+//! Builds the timeline of each process from the supervisor's events: when it started, and when it was down. Does no
+//! I/O.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,10 @@ pub(crate) struct Outage {
 impl Outage {
     /// Returns whether the process has crashed. False: it was stopped on purpose.
     pub(crate) fn is_crash(&self) -> bool {
-        !matches!(self.cause.as_str(), "start" | "stop" | "restart" | "roll" | "scale" | "rollback" | "command" | "reload" | "dependency")
+        !matches!(
+            self.cause.as_str(),
+            "start" | "stop" | "restart" | "roll" | "scale" | "rollback" | "command" | "reload" | "dependency"
+        )
     }
 }
 
@@ -39,8 +43,9 @@ impl Timeline {
     pub(crate) fn crash_streak(&self) -> Option<(i64, usize)> {
         let mut crashes = self.outages.iter().rev().filter(|outage| outage.is_crash()).map(|outage| outage.from_ms);
         let last = crashes.next()?;
-        let streak =
-            crashes.scan(last, |next, at_ms| (*next - at_ms < CRASH_GAP_MS_MAX).then(|| std::mem::replace(next, at_ms)).map(|_| at_ms));
+        let streak = crashes.scan(last, |next, at_ms| {
+            (*next - at_ms < CRASH_GAP_MS_MAX).then(|| std::mem::replace(next, at_ms)).map(|_| at_ms)
+        });
         Some(streak.fold((last, 1), |(_, count), at_ms| (at_ms, count + 1)))
     }
 }

@@ -1,5 +1,5 @@
-//! Records changes through the HTTP API in the audit log: those that restrict users, delete data, or change the node. Changes of
-//! members and sent messages are not recorded, because they are too frequent.
+//! Records changes through the HTTP API in the audit log: those that restrict users, delete data, or change the node.
+//! Changes of members and sent messages are not recorded, because they are too frequent.
 
 use std::sync::{Arc, OnceLock};
 
@@ -107,7 +107,8 @@ pub(super) async fn record_change(State(api): State<Api>, mut request: Request, 
 
 fn is_audited(method: &Method, path: &str) -> bool {
     let may_need_a_right = path.starts_with("/cluster/") || path.starts_with("/plugin");
-    *method == Method::POST && AUDITED_PATHS.contains(&path) || may_need_a_right && written_resource(method, path).is_some()
+    *method == Method::POST && AUDITED_PATHS.contains(&path)
+        || may_need_a_right && written_resource(method, path).is_some()
 }
 
 /// Describes the change of a request. Fields that the action does not use are appended as text, except for secrets.
@@ -129,7 +130,9 @@ fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
         "/user/unban" => Action::Unban { user: user.into() },
         "/user/mute" => Action::Mute { user: user.into(), term: fields.take_term() },
         "/user/unmute" => Action::Unmute { user: user.into() },
-        "/user/device_quit" => Action::LogOut { user: user.into(), device: Device(fields.take_i64("device_flag").unwrap_or(0)) },
+        "/user/device_quit" => {
+            Action::LogOut { user: user.into(), device: Device(fields.take_i64("device_flag").unwrap_or(0)) }
+        }
         "/user/erase" => Action::Erase { user: user.into() },
         "/conn/kick" | "/conn/remove" => Action::Kick { user: user.into() },
         "/user/systemuids_add" => Action::AddSystem { users: users() },
@@ -140,12 +143,17 @@ fn describe_action(path: &str, fields: Map<String, Value>) -> Action {
         "/channel/blacklist_set" => Action::SetList { list: list(), channel, users: users() },
         "/channel/blacklist_remove" => Action::RemoveFrom { list: list(), channel, users: users() },
         "/channel/blacklist_remove_all" => Action::EmptyList { list: list(), channel },
-        "/channel/messages/clear" | "/messages/delete" => Action::DeleteMessages { channel, with: fields.format_remaining() },
+        "/channel/messages/clear" | "/messages/delete" => {
+            Action::DeleteMessages { channel, with: fields.format_remaining() }
+        }
         "/channel/retention" => Action::KeepMessages { channel, with: fields.format_remaining() },
         _ => {
             uids.extend((!user.is_empty()).then_some(user));
             fields.0.extend((!uids.is_empty()).then(|| ("uid".to_owned(), uids.into())));
-            fields.0.extend((!channel.id.is_empty()).then(|| ("channel".to_owned(), format!("{}/{}", channel.r#type, channel.id).into())));
+            fields.0.extend(
+                (!channel.id.is_empty())
+                    .then(|| ("channel".to_owned(), format!("{}/{}", channel.r#type, channel.id).into())),
+            );
             Action::Request { path: path.into(), with: fields.format_remaining() }
         }
     }
@@ -178,11 +186,16 @@ impl Fields {
 
     /// Formats the remaining fields: `ban 1, large 0`.
     fn format_remaining(&self) -> Details {
-        let is_redacted = |name: &str| REDACTED_FIELDS.iter().any(|redacted| name.to_ascii_lowercase().contains(redacted));
+        let is_redacted =
+            |name: &str| REDACTED_FIELDS.iter().any(|redacted| name.to_ascii_lowercase().contains(redacted));
         let has_value = |value: &Value| !value.is_null() && value.as_str() != Some("");
         let format_field = |(name, value): (&String, &Value)| match value.as_array() {
             Some(items) if items.len() > LIST_ITEMS_MAX => {
-                format!("{name} {} … ({})", items.iter().take(LIST_ITEMS_MAX).map(display_value).collect::<Vec<_>>().join(" "), items.len())
+                format!(
+                    "{name} {} … ({})",
+                    items.iter().take(LIST_ITEMS_MAX).map(display_value).collect::<Vec<_>>().join(" "),
+                    items.len()
+                )
             }
             Some(items) => format!("{name} {}", items.iter().map(display_value).collect::<Vec<_>>().join(" ")),
             None if name.eq_ignore_ascii_case("url") => format!("{name} {}", redact_url(&display_value(value))),
@@ -216,8 +229,16 @@ mod tests {
         for (path, body, expected) in [
             ("/user/device_quit", r#"{"UID":"ann","device_flag":-1}"#, "logged ann out: all devices"),
             ("/user/ban", r#"{"uid":"ann","seconds":86400,"reason":"spam"}"#, "banned ann for 24 h, because: spam"),
-            ("/channel/blacklist_add", r#"{"channel_id":"g1","channel_type":2,"uids":["a","b"]}"#, "added a, b to the deny list of g1"),
-            ("/channel/info", r#"{"channel_id":"g1","channel_type":4,"ban":1,"token":"hunter2"}"#, "changed channel 4/g1: ban 1"),
+            (
+                "/channel/blacklist_add",
+                r#"{"channel_id":"g1","channel_type":2,"uids":["a","b"]}"#,
+                "added a, b to the deny list of g1",
+            ),
+            (
+                "/channel/info",
+                r#"{"channel_id":"g1","channel_type":4,"ban":1,"token":"hunter2"}"#,
+                "changed channel 4/g1: ban 1",
+            ),
             ("/plugin/bind", r#"{"uid":"ann","plugin_no":"x"}"#, "called /plugin/bind: plugin_no x, uid ann"),
             (
                 "/plugin/install",
@@ -244,7 +265,8 @@ mod tests {
             PendingEntry { audit_log: audit_log.clone(), actor, path, body, result: result.to_owned() }
         };
         drop([pending(RESULT_DISCONNECTED), pending("")]);
-        let entries: Vec<_> = audit_log.read(|_| true, i64::MAX, 9).into_iter().map(|entry| (entry.what, entry.result)).collect();
+        let entries: Vec<_> =
+            audit_log.read(|_| true, i64::MAX, 9).into_iter().map(|entry| (entry.what, entry.result)).collect();
         assert_eq!(entries, [("deleted channel 0/g1".to_owned(), RESULT_DISCONNECTED.to_owned())]);
     }
 
@@ -252,6 +274,8 @@ mod tests {
     fn frequent_requests_are_not_audited() {
         let audited = |path| is_audited(&Method::POST, path);
         assert!(audited("/channel/info") && audited("/plugin/bind") && audited("/cluster/slots/1/migrate"));
-        assert!(!audited("/message/send") && !audited("/user/token") && !is_audited(&Method::GET, "/channel/retention"));
+        assert!(
+            !audited("/message/send") && !audited("/user/token") && !is_audited(&Method::GET, "/channel/retention")
+        );
     }
 }

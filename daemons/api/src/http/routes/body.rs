@@ -27,8 +27,8 @@ pub(super) struct RawBody(pub(super) Bytes);
 impl<S: Send + Sync> FromRequest<S> for RawBody {
     type Rejection = ApiError;
 
-    /// The body has to arrive within [`REQUEST_DEADLINE`], because a stalled upload holds memory. The extra time for large requests applies only to
-    /// their processing.
+    /// The body has to arrive within [`REQUEST_DEADLINE`], because a stalled upload holds memory. The extra time for
+    /// large requests applies only to their processing.
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let audit_body = request.extensions().get::<AuditBody>().cloned();
         let body = timeout(REQUEST_DEADLINE, collect_body(request, state))
@@ -57,7 +57,8 @@ async fn collect_body<S: Send + Sync>(request: Request, state: &S) -> Result<Byt
     }
 }
 
-/// Reads and drops the rest of a body. Otherwise a client that is still sending would find its connection closed, and never see the answer.
+/// Reads and drops the rest of a body. Otherwise a client that is still sending would find its connection closed, and
+/// never see the answer.
 pub(crate) async fn drain_body(body: Body) {
     let (mut rest, mut bytes_left) = (body.into_data_stream(), BODY_DRAIN_BYTES_MAX);
     while bytes_left > 0
@@ -77,11 +78,14 @@ impl<S: Send + Sync> FromRequest<S> for Utf8Body {
         // Some programs name a content encoding but send plain text.
         let is_compressed = request.headers().contains_key(header::CONTENT_ENCODING);
         let RawBody(body) = RawBody::from_request(request, state).await?;
-        validate_utf8(body).map(Self).map_err(|err| if is_compressed { ApiError::bad_request(COMPRESSED_BODY) } else { err })
+        validate_utf8(body)
+            .map(Self)
+            .map_err(|err| if is_compressed { ApiError::bad_request(COMPRESSED_BODY) } else { err })
     }
 }
 
-/// Returns the body without a byte-order mark. Other encodings are refused: names would be stored broken, and two of them could become equal.
+/// Returns the body without a byte-order mark. Other encodings are refused: names would be stored broken, and two of
+/// them could become equal.
 fn validate_utf8(body: Bytes) -> Result<Bytes, ApiError> {
     let body = if body.starts_with(b"\xef\xbb\xbf") { body.slice(3..) } else { body };
     if matches!(&body[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, _, ..] | [_, 0, ..]) {
@@ -91,8 +95,10 @@ fn validate_utf8(body: Bytes) -> Result<Bytes, ApiError> {
         Ok(_) => Ok(body),
         Err(err) => {
             let position = err.valid_up_to() + 1;
-            let message =
-                format!("请求体不是UTF-8编码！ The body is not UTF-8 from byte {position} on, perhaps it is GBK: send it as UTF-8");
+            let message = format!(
+                "请求体不是UTF-8编码！ The body is not UTF-8 from byte {position} on, perhaps it is GBK: send it as \
+                 UTF-8"
+            );
             Err(ApiError::Refused(message.into()))
         }
     }
@@ -122,8 +128,9 @@ pub(super) async fn parse_offloaded<T: Send + 'static>(body: &Bytes, parse: fn(&
     tokio::task::spawn_blocking(move || parse(&owned_body)).await.unwrap_or_else(|_| parse(body))
 }
 
-/// A strictly decoded request, for routes that the original does not have. See [`strict`]. A query parameter with the name of a body field is
-/// refused, because it would have no effect. Other query parameters are ignored, as on all routes with a body: gateways and tracing tools add them.
+/// A strictly decoded request, for routes that the original does not have. See [`strict`]. A query parameter with the
+/// name of a body field is refused, because it would have no effect. Other query parameters are ignored, as on all
+/// routes with a body: gateways and tracing tools add them.
 pub(super) struct StrictJson<T>(pub(super) T);
 
 impl<S: Send + Sync, T: Decode + Fields + Send + 'static> FromRequest<S> for StrictJson<T> {

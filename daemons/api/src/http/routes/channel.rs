@@ -6,8 +6,8 @@ use axum::http::request::Parts;
 use wk_business::channels::{self, ListOp};
 use wk_business::conversations;
 use wk_business::dto::{
-    AllowRow, Allowlist, ChannelCreate, ChannelDelete, ChannelInfo, Decode, Denylist, ListClear, Readers, Status, SubscriberAdd,
-    SubscriberRemove, TemporaryMembers,
+    AllowRow, Allowlist, ChannelCreate, ChannelDelete, ChannelInfo, Decode, Denylist, ListClear, Readers, Status,
+    SubscriberAdd, SubscriberRemove, TemporaryMembers,
 };
 use wk_business::error::{ApiError, INTERNAL, Problem};
 use wk_proto::cluster::v1::List;
@@ -30,11 +30,14 @@ pub(super) async fn create(State(api): State<Api>, Utf8Body(body): Utf8Body) -> 
 /// Lists the read positions and the online status of a channel's members, page by page.
 #[utoipa::path(get, path = "/channel/readers", tag = "channel",
     params(
-        ("channel_id" = String, Query, description = "Channel; for type 1 the other user", min_length = 1, example = "group1"),
+        ("channel_id" = String, Query, description = "Channel; for type 1 the other user", min_length = 1,
+            example = "group1"),
         ("channel_type" = u8, Query, description = "Type", minimum = 1, example = 2),
         ("login_uid" = Option<String>, Query, description = "One of the two people of a person channel", example = ""),
-        ("after" = Option<String>, Query, description = "Last member of the previous page; empty: first page", example = ""),
-        ("limit" = Option<u32>, Query, description = "Maximum number of members, at most 1,000; default 100", example = 100),
+        ("after" = Option<String>, Query, description = "Last member of the previous page; empty: first page",
+            example = ""),
+        ("limit" = Option<u32>, Query, description = "Maximum number of members, at most 1,000; default 100",
+            example = 100),
     ),
     responses((status = 200, body = Readers), (status = 400, body = Problem)))]
 pub(super) async fn readers(State(api): State<Api>, query: Query) -> HandlerResult {
@@ -186,7 +189,10 @@ pub(super) async fn whitelist(State(api): State<Api>, query: ChannelQuery) -> Ha
         ("list" = String, Path, description = "`subscribers`, `denylist` or `allowlist`", example = "subscribers"),
     ),
     responses((status = 200, body = Vec<String>), (status = 400, body = Problem), (status = 404)))]
-pub(super) async fn members(State(api): State<Api>, Path((id, kind, list)): Path<(String, String, String)>) -> HandlerResult {
+pub(super) async fn members(
+    State(api): State<Api>,
+    Path((id, kind, list)): Path<(String, String, String)>,
+) -> HandlerResult {
     let list = match list.as_str() {
         "subscribers" => List::Subscribers,
         "denylist" => List::Deny,

@@ -1,8 +1,9 @@
-//! Port for clients (`docs/protocol/http.md` §14). Users authenticate with their login token. They can then use some routes of the business API, but
-//! only for data that they may see.
+//! Port for clients (`docs/protocol/http.md` §14). Users authenticate with their login token. They can then use some
+//! routes of the business API, but only for data that they may see.
 //!
-//! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with [`view`], and calls the
-//! function of the business route. So a client cannot send requests in the name of another user.
+//! Each handler decodes the request, replaces the user in it with the authenticated one, checks the channel with
+//! [`view`], and calls the function of the business route. So a client cannot send requests in the name of another
+//! user.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -20,8 +21,8 @@ use wk_business::access::{self, ChannelView, authenticate_user, authorize_write,
 use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
-    Blob, ChannelName, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation, MessageResp,
-    MessageSend, MessageSync, MessageUpdate, MessageUpdates, SendHeader, SetUnread, Status,
+    Blob, ChannelName, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation,
+    MessageResp, MessageSend, MessageSync, MessageUpdate, MessageUpdates, SendHeader, SetUnread, Status,
 };
 use wk_business::edits::Author;
 use wk_business::error::{ApiError, Code};
@@ -40,8 +41,8 @@ use super::system::{self, Intranet};
 use super::{Api, HandlerResult, Shared, Utf8Body, layers, not_found, ok, parse_body};
 use crate::http::status::readiness;
 use crate::limits::{
-    CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_PULL_TTL, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX, CLIENT_PULL_TTL,
-    CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX,
+    CLIENT_BODY_BYTES_MAX, CLIENT_EDIT_BYTES_MAX, CLIENT_LIST_PULL_TTL, CLIENT_LIST_REQUESTS_MAX, CLIENT_PAGE_SIZE_MAX,
+    CLIENT_PULL_TTL, CLIENT_RECENT_MESSAGES_MAX, CLIENT_REQUESTS_MAX,
 };
 
 mod failed_logins;
@@ -90,10 +91,14 @@ pub fn router(api: &Api, threads: ThreadPool) -> Router {
         requests_in_flight: InFlightLimiter::new(CLIENT_REQUESTS_MAX),
         lists_in_flight: InFlightLimiter::new(CLIENT_LIST_REQUESTS_MAX),
     });
-    let allowed = user_routes().into_iter().filter(|(path, _)| !api.config.clients.deny.iter().any(|denied| denied == path));
+    let allowed =
+        user_routes().into_iter().filter(|(path, _)| !api.config.clients.deny.iter().any(|denied| denied == path));
     // An edit has its own limit, because a payload may be large.
-    let edit_route =
-        api.config.clients.edit_for.map(|_| (EDIT_PATH, post(update_message).layer(DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX))));
+    let edit_route = api
+        .config
+        .clients
+        .edit_for
+        .map(|_| (EDIT_PATH, post(update_message).layer(DefaultBodyLimit::max(CLIENT_EDIT_BYTES_MAX))));
     let protected = allowed
         .chain(edit_route)
         .fold(Router::new(), |router, (path, handler)| router.route(path, handler))
@@ -101,8 +106,10 @@ pub fn router(api: &Api, threads: ThreadPool) -> Router {
         // This limit applies only to authenticated users, so that others cannot use it up.
         .layer(from_fn_with_state(api.clone(), layers::enforce_limits))
         .layer(from_fn_with_state((api.clone(), auth), authenticate));
-    let public = Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz)).route("/route", get(route));
-    let router = public.merge(protected).method_not_allowed_fallback(not_found).fallback(not_found).with_state(api.clone());
+    let public =
+        Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz)).route("/route", get(route));
+    let router =
+        public.merge(protected).method_not_allowed_fallback(not_found).fallback(not_found).with_state(api.clone());
     let metrics = Arc::new(api.metrics.clone());
     router
         .layer(from_fn_with_state(api, layers::offload))
@@ -132,18 +139,21 @@ pub(super) async fn client_headers(request: Request, next: Next) -> Response {
     let mut response = layers::cors(request, next).await;
     let headers = response.headers_mut();
     // Tracing libraries add headers of their own. Allowing them is safe, because the port uses no cookies.
-    headers.extend(requested_headers.map(|requested_headers| (header::ACCESS_CONTROL_ALLOW_HEADERS, requested_headers)));
+    headers
+        .extend(requested_headers.map(|requested_headers| (header::ACCESS_CONTROL_ALLOW_HEADERS, requested_headers)));
     headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("X-WK-Content-Epoch, Retry-After"));
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("7200"));
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
-/// Accepts requests of users who show a valid token and do not send too many requests. The answer has no `WWW-Authenticate`, because browsers would
-/// open a login window.
+/// Accepts requests of users who show a valid token and do not send too many requests. The answer has no
+/// `WWW-Authenticate`, because browsers would open a login window.
 async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut request: Request, next: Next) -> Response {
-    let (uid, token) = credentials(request.headers()).filter(|(uid, _)| !api.config.is_manager(uid)).unwrap_or_default();
-    let peer_addr = request.extensions().get::<ConnectInfo<PeerAddr>>().map_or(Ipv4Addr::UNSPECIFIED.into(), |info| info.0.0.ip());
+    let (uid, token) =
+        credentials(request.headers()).filter(|(uid, _)| !api.config.is_manager(uid)).unwrap_or_default();
+    let peer_addr =
+        request.extensions().get::<ConnectInfo<PeerAddr>>().map_or(Ipv4Addr::UNSPECIFIED.into(), |info| info.0.0.ip());
     let address = api.config.proxies.client_ip(peer_addr, request.headers());
     if !auth.failed_logins.allows_attempt(address, (&uid, &token)) && !auth.keys.has_signed(&token) {
         api.metrics.count_unavailable(UnavailableReason::UserRateLimit);
@@ -160,9 +170,10 @@ async fn authenticate(State((api, auth)): State<(Api, Arc<AuthState>)>, mut requ
     }
     // Count only after the token was checked. Otherwise anybody could use up the rate limit of another user.
     let edit_rate = auth.edit_rate.as_ref().filter(|_| request.uri().path() == EDIT_PATH);
-    let request_guard = (auth.request_rate.try_acquire(&uid) && edit_rate.is_none_or(|edit_rate| edit_rate.try_acquire(&uid)))
-        .then(|| auth.requests_in_flight.try_acquire(&uid))
-        .flatten();
+    let request_guard = (auth.request_rate.try_acquire(&uid)
+        && edit_rate.is_none_or(|edit_rate| edit_rate.try_acquire(&uid)))
+    .then(|| auth.requests_in_flight.try_acquire(&uid))
+    .flatten();
     let list_guard = LIST_PATHS.contains(&request.uri().path()).then(|| auth.lists_in_flight.try_acquire(&uid));
     if request_guard.is_none() || matches!(list_guard, Some(None)) {
         api.metrics.count_unavailable(UnavailableReason::UserRateLimit);
@@ -192,10 +203,14 @@ async fn readyz(State(api): State<Api>) -> Response {
 
 /// Calls [`access::authorize_read`], after the backend was asked for the members if `datasource.pull` is set.
 async fn channel_view(api: &Api, uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelView, ApiError> {
-    if let Some(reader_pulls) =
-        api.reader_pulls.as_ref().filter(|_| (1..=ID_BYTES_MAX).contains(&channel_id.len()) && !channel_id.ends_with(CMD_SUFFIX))
+    if let Some(reader_pulls) = api
+        .reader_pulls
+        .as_ref()
+        .filter(|_| (1..=ID_BYTES_MAX).contains(&channel_id.len()) && !channel_id.ends_with(CMD_SUFFIX))
     {
-        reader_pulls.refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), CLIENT_PULL_TTL).await;
+        reader_pulls
+            .refresh(std::iter::once(ChannelKey::new(channel_id, ChannelType(channel_type))), CLIENT_PULL_TTL)
+            .await;
     }
     access::authorize_read(&*api.node, uid, channel_id, channel_type).await
 }
@@ -205,7 +220,11 @@ fn clamp_page_size(requested: i64) -> i64 {
     if requested == 0 { CLIENT_PAGE_SIZE_MAX.into() } else { requested.min(CLIENT_PAGE_SIZE_MAX.into()) }
 }
 
-async fn sync_conversations(State(api): State<Api>, Extension(User(uid)): Extension<User>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn sync_conversations(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     let params: ConversationSync = parse_body(&body).await?;
     let request = ConversationSync {
         login_uid: uid.clone(),
@@ -215,23 +234,34 @@ async fn sync_conversations(State(api): State<Api>, Extension(User(uid)): Extens
         page_size: clamp_page_size(params.page_size),
         ..params
     };
-    let found = conversations::sync_for_user(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
+    let found =
+        conversations::sync_for_user(&*api.node, &api.read_permits, api.config.conversations_max, request).await?;
     if let Some(reader_pulls) = &api.reader_pulls {
-        let channels: Vec<_> =
-            found.iter().map(|conversation| ChannelKey::new(&*conversation.channel_id, ChannelType(conversation.channel_type))).collect();
+        let channels: Vec<_> = found
+            .iter()
+            .map(|conversation| ChannelKey::new(&*conversation.channel_id, ChannelType(conversation.channel_type)))
+            .collect();
         reader_pulls.refresh(channels.into_iter(), CLIENT_LIST_PULL_TTL).await;
     }
     ok(&retain_readable(&*api.node, &uid, found).await?)
 }
 
-async fn sync_messages(State(api): State<Api>, Extension(User(uid)): Extension<User>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn sync_messages(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     let params: MessageSync = parse_body(&body).await?;
     let view = channel_view(&api, &uid, &params.channel_id, params.channel_type).await?;
     let request = MessageSync { login_uid: uid.clone(), uid, limit: clamp_page_size(params.limit), ..params };
     ok(&history::sync_for_view(&*api.node, request, &view).await?)
 }
 
-async fn list_updates(State(api): State<Api>, Extension(User(uid)): Extension<User>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
+async fn list_updates(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    body: Result<Utf8Body, ApiError>,
+) -> HandlerResult {
     let result = async {
         let params: MessageUpdates = parse_body(&body?.0).await?;
         let view = channel_view(&api, &uid, &params.channel_id, params.channel_type).await?;
@@ -248,7 +278,15 @@ async fn list_readers(State(api): State<Api>, Extension(User(uid)): Extension<Us
         0 => CLIENT_PAGE_SIZE_MAX,
         limit => CLIENT_PAGE_SIZE_MAX.min(limit),
     };
-    ok(&readers::read_page_for_user(&*api.node, &uid, &view.channel, query.first("after"), limit, api.config.person_allow_on).await?)
+    ok(&readers::read_page_for_user(
+        &*api.node,
+        &uid,
+        &view.channel,
+        query.first("after"),
+        limit,
+        api.config.person_allow_on,
+    )
+    .await?)
 }
 
 async fn count_readers(
@@ -260,12 +298,20 @@ async fn count_readers(
     ok(&readers::count_readers_for_user(&*api.node, &view.channel, CountReaders { login_uid: uid, ..params }).await?)
 }
 
-async fn clear_unread(State(api): State<Api>, Extension(User(uid)): Extension<User>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn clear_unread(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     let ClearUnread { channel_id, channel_type, .. } = parse_body(&body).await?;
     read_up_to(&api, &uid, ChannelName { channel_id, channel_type }, 0, None).await
 }
 
-async fn set_unread(State(api): State<Api>, Extension(User(uid)): Extension<User>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn set_unread(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     let SetUnread { channel_id, channel_type, unread, read_to_msg_seq, .. } = parse_body(&body).await?;
     read_up_to(&api, &uid, ChannelName { channel_id, channel_type }, unread, read_to_msg_seq).await
 }
@@ -279,8 +325,8 @@ async fn read_up_to(api: &Api, uid: &str, channel: ChannelName, unread: i64, rea
     ok(&Status::OK)
 }
 
-/// Sends the command `unreadClear`, which the mobile SDKs handle. It is not stored, because an offline device reloads its conversations when it
-/// reconnects.
+/// Sends the command `unreadClear`, which the mobile SDKs handle. It is not stored, because an offline device reloads
+/// its conversations when it reconnects.
 async fn notify_devices(api: &Api, uid: &str, ChannelName { channel_id, channel_type }: &ChannelName, unread: u32) {
     let param = serde_json::json!({ "channel_id": channel_id, "channel_type": channel_type, "unread": unread });
     let command = serde_json::json!({ "type": COMMAND_PAYLOAD_TYPE, "cmd": "unreadClear", "param": param });
@@ -296,21 +342,30 @@ async fn notify_devices(api: &Api, uid: &str, ChannelName { channel_id, channel_
     }
 }
 
-/// Edits the user's own message in a channel to which the user may write. If a hook or a plugin checks messages, only the backend may edit, because
-/// hooks and plugins do not see edits.
-async fn update_message(State(api): State<Api>, Extension(User(uid)): Extension<User>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
+/// Edits the user's own message in a channel to which the user may write. If a hook or a plugin checks messages, only
+/// the backend may edit, because hooks and plugins do not see edits.
+async fn update_message(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    body: Result<Utf8Body, ApiError>,
+) -> HandlerResult {
     let result = async {
         let params: MessageUpdate = parse_body(&body?.0).await?;
         let view = channel_view(&api, &uid, &params.channel_id, params.channel_type).await?;
         authorize_write(&*api.node, &uid, &view.channel, api.config.person_allow_on).await?;
         let hook = &api.config.before_send;
-        let has_hook = !hook.url.is_empty() && (hook.channel_types.is_empty() || hook.channel_types.contains(&params.channel_type));
+        let has_hook = !hook.url.is_empty()
+            && (hook.channel_types.is_empty() || hook.channel_types.contains(&params.channel_type));
         if has_hook || has_send_plugin(&api).await? {
-            return Err(ApiError::Coded(Code::AskYourBackend, "a hook or plugin checks messages: only your backend can edit".into()));
+            return Err(ApiError::Coded(
+                Code::AskYourBackend,
+                "a hook or plugin checks messages: only your backend can edit".into(),
+            ));
         }
-        // `edits::update` builds the full id only for person channels. For all others pass the internal id, because a client may name only the
-        // agent of `user@agent`.
-        let channel_id = if view.channel.kind == ChannelType::PERSON { params.channel_id } else { view.channel.id.into() };
+        // `edits::update` builds the full id only for person channels. For all others pass the internal id, because a
+        // client may name only the agent of `user@agent`.
+        let channel_id =
+            if view.channel.kind == ChannelType::PERSON { params.channel_id } else { view.channel.id.into() };
         let author = Author { uid: &uid, edit_window: api.config.clients.edit_for.unwrap_or_default() };
         edits::update(&*api.node, MessageUpdate { login_uid: uid.clone(), channel_id, ..params }, Some(author)).await
     };
@@ -324,22 +379,38 @@ async fn has_send_plugin(api: &Api) -> Result<bool, ApiError> {
     Ok(installed.iter().any(|plugin| plugin.enabled && plugin.methods.iter().any(|method| method == "Send")))
 }
 
-async fn delete_conversation(State(api): State<Api>, Extension(User(uid)): Extension<User>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn delete_conversation(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     let DeleteConversation { channel_id, channel_type, .. } = parse_body(&body).await?;
     let view = channel_view(&api, &uid, &channel_id, channel_type).await?;
     ok(&conversations::delete_for_user(&*api.node, &uid, &view.channel).await?)
 }
 
-async fn sync_commands(State(api): State<Api>, Extension(User(uid)): Extension<User>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn sync_commands(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     if api.config.commands_off {
         return ok::<[MessageResp; 0]>(&[]);
     }
     let params: CommandSync = parse_body(&body).await?;
-    ok(&offline_commands::sync_for_user(&*api.node, &api.read_permits, CommandSync { uid, limit: clamp_page_size(params.limit), ..params })
-        .await?)
+    ok(&offline_commands::sync_for_user(
+        &*api.node,
+        &api.read_permits,
+        CommandSync { uid, limit: clamp_page_size(params.limit), ..params },
+    )
+    .await?)
 }
 
-async fn acknowledge_commands(State(api): State<Api>, Extension(User(uid)): Extension<User>, Utf8Body(body): Utf8Body) -> HandlerResult {
+async fn acknowledge_commands(
+    State(api): State<Api>,
+    Extension(User(uid)): Extension<User>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     if api.config.commands_off {
         return ok(&Status::OK);
     }

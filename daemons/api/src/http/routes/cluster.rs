@@ -6,9 +6,9 @@ use axum::response::IntoResponse as _;
 use wk_business::cluster::channels::{self, ChannelFilter};
 use wk_business::cluster::{self, Paging, Services, messages, users};
 use wk_business::dto::{
-    ChannelLine, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, ClusterInfo, ConversationLine, Counted, DeviceLine, EventSync,
-    Listed, LogPage, MessageLine, Migrate, NodeLine, PlacedChannels, SlotLine, SlotReplica, SlotState, Status, SyncedEvents, UserLine,
-    WithData, base64,
+    ChannelLine, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, ClusterInfo, ConversationLine, Counted,
+    DeviceLine, EventSync, Listed, LogPage, MessageLine, Migrate, NodeLine, PlacedChannels, SlotLine, SlotReplica,
+    SlotState, Status, SyncedEvents, UserLine, WithData, base64,
 };
 use wk_business::error::{ApiError, Problem};
 use wk_business::limits::LIST_PAGE_SIZE_MAX;
@@ -63,19 +63,22 @@ pub(super) async fn nodes(State(api): State<Api>) -> HandlerResult {
 }
 
 /// This node.
-#[utoipa::path(get, path = "/cluster/node", tag = "cluster", responses((status = 200, body = NodeLine), (status = 400, body = Problem)))]
+#[utoipa::path(get, path = "/cluster/node", tag = "cluster",
+    responses((status = 200, body = NodeLine), (status = 400, body = Problem)))]
 pub(super) async fn node(State(api): State<Api>) -> HandlerResult {
     ok(&cluster::node(api.sources()).await?)
 }
 
 /// All nodes, from the configuration alone.
-#[utoipa::path(get, path = "/cluster/simpleNodes", tag = "cluster", responses((status = 200, body = Counted<NodeLine>)))]
+#[utoipa::path(get, path = "/cluster/simpleNodes", tag = "cluster",
+    responses((status = 200, body = Counted<NodeLine>)))]
 pub(super) async fn simple_nodes(State(api): State<Api>) -> HandlerResult {
     ok(&Counted { total: 1, data: vec![cluster::node_from_config(&api.config)] })
 }
 
 /// Configuration of the cluster.
-#[utoipa::path(get, path = "/cluster/info", operation_id = "cluster_info", tag = "cluster", responses((status = 200, body = ClusterInfo), (status = 400, body = Problem)))]
+#[utoipa::path(get, path = "/cluster/info", operation_id = "cluster_info", tag = "cluster",
+    responses((status = 200, body = ClusterInfo), (status = 400, body = Problem)))]
 pub(super) async fn info(State(api): State<Api>) -> HandlerResult {
     ok(&cluster::info(api.sources()).await?)
 }
@@ -94,7 +97,12 @@ pub(super) async fn info(State(api): State<Api>) -> HandlerResult {
 pub(super) async fn log(State(api): State<Api>, query: Query) -> HandlerResult {
     let limit = u32::try_from(api.paging(&query)?.limit).unwrap_or(1);
     let slot = (query.first("log_type") == "2").then(|| query.first("slot"));
-    let page = pb::LogRequest { group: 0, before: lenient_number(query.first("next")), after: lenient_number(query.first("pre")), limit };
+    let page = pb::LogRequest {
+        group: 0,
+        before: lenient_number(query.first("next")),
+        after: lenient_number(query.first("pre")),
+        limit,
+    };
     ok(&cluster::log(api.sources(), slot, page).await?)
 }
 
@@ -131,14 +139,16 @@ pub(super) async fn all_slots(State(api): State<Api>) -> HandlerResult {
 }
 
 /// State of the log of a slot.
-#[utoipa::path(get, path = "/cluster/slots/{id}/config", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
+#[utoipa::path(get, path = "/cluster/slots/{id}/config", tag = "cluster",
+    params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = SlotState), (status = 400, body = Problem)))]
 pub(super) async fn slot_state(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
     ok(&cluster::slot_state(api.sources(), &id).await?)
 }
 
 /// A slot on all its nodes.
-#[utoipa::path(get, path = "/cluster/slots/{id}/replicas", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
+#[utoipa::path(get, path = "/cluster/slots/{id}/replicas", tag = "cluster",
+    params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = Vec<SlotReplica>), (status = 400, body = Problem)))]
 pub(super) async fn slot_replicas(State(api): State<Api>, Path(id): Path<String>) -> HandlerResult {
     ok(&cluster::slot_replicas(api.sources(), &id).await?)
@@ -153,14 +163,20 @@ pub(super) async fn slot_replica(State(api): State<Api>, Path(id): Path<String>)
 }
 
 /// Always refused: single slots cannot be moved to another node. Needs the right `slotMigrate`.
-#[utoipa::path(post, path = "/cluster/slots/{id}/migrate", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
+#[utoipa::path(post, path = "/cluster/slots/{id}/migrate", tag = "cluster",
+    params(("id" = u16, Path, description = "Slot", example = 1)),
     request_body = Migrate, responses((status = 200, body = Status), (status = 400, body = Problem)))]
-pub(super) async fn migrate_slot(State(api): State<Api>, Path(id): Path<String>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn migrate_slot(
+    State(api): State<Api>,
+    Path(id): Path<String>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     ok(&cluster::migrate_slot(&api.config, &id, &parse_body(&body).await?)?)
 }
 
 /// Has no effect: the serving node leads all slots. Needs the right `slotElection`.
-#[utoipa::path(post, path = "/cluster/slots/{id}/election", tag = "cluster", params(("id" = u16, Path, description = "Slot", example = 1)),
+#[utoipa::path(post, path = "/cluster/slots/{id}/election", tag = "cluster",
+    params(("id" = u16, Path, description = "Slot", example = 1)),
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn elect(Path(id): Path<String>) -> HandlerResult {
     ok(&cluster::elect(&id)?)
@@ -177,7 +193,8 @@ pub(super) async fn elect(Path(id): Path<String>) -> HandlerResult {
         ("client_msg_no" = String, Query, description = "Client number", example = ""),
         ("message_id" = i64, Query, description = "Id", example = 0),
         ("payload" = String, Query, description = "Part of the payload, in base64", example = "aGk="),
-        ("offset_message_id" = i64, Query, description = "Id of the message at which the previous page ended", example = 0),
+        ("offset_message_id" = i64, Query, description = "Id of the message at which the previous page ended",
+            example = 0),
         ("offset_message_seq" = u32, Query, description = "Sequence of that message", example = 0),
         ("pre" = u8, Query, description = "1: towards newer messages", example = 0),
     ),
@@ -186,9 +203,11 @@ pub(super) async fn list_messages(State(api): State<Api>, query: Query) -> Handl
     api.check_node_id(query.first("node_id"))?;
     let text = |name: &str| query.first(name).to_owned();
     let channel_type = query::channel_type(query.first("channel_type"));
-    let channel = (!text("channel_id").is_empty()).then(|| pb::ChannelRef { id: text("channel_id"), r#type: channel_type.into() });
+    let channel = (!text("channel_id").is_empty())
+        .then(|| pb::ChannelRef { id: text("channel_id"), r#type: channel_type.into() });
     let (id, offset_id) = (query.large_id("message_id")?, query.large_id("offset_message_id")?);
-    let position = pb::Place { message_id: offset_id.literal, seq: query.strict_number("offset_message_seq")?, channel: None };
+    let position =
+        pb::Place { message_id: offset_id.literal, seq: query.strict_number("offset_message_seq")?, channel: None };
     let is_first_page = position.message_id == 0 && position.seq == 0;
     let limit = match query::lenient_count(query.first("limit")) {
         0 => 20,
@@ -222,8 +241,10 @@ pub(super) async fn events(api: State<Api>, body: Utf8Body) -> HandlerResult {
         ("channel_type" = u8, Query, description = "0: all", example = 0),
         ("ban" = u8, Query, description = "0 or 1; absent: all", example = 0),
         ("disband" = u8, Query, description = "0 or 1; absent: all", example = 0),
-        ("subscriber_count_gte" = u64, Query, description = "Minimum number of members; also `allowlist_…`, `denylist_…`", example = 0),
-        ("subscriber_count_lte" = u64, Query, description = "Maximum number of members; also `allowlist_…`, `denylist_…`", example = 100),
+        ("subscriber_count_gte" = u64, Query,
+            description = "Minimum number of members; also `allowlist_…`, `denylist_…`", example = 0),
+        ("subscriber_count_lte" = u64, Query,
+            description = "Maximum number of members; also `allowlist_…`, `denylist_…`", example = 100),
         ListQuery,
     ),
     responses((status = 200, body = Listed<ChannelLine>), (status = 400, body = Problem)))]
@@ -236,7 +257,10 @@ pub(super) async fn list_channels(State(api): State<Api>, query: Query) -> Handl
 fn channel_filter(query: &Query) -> Result<ChannelFilter, ApiError> {
     let flag = |name| Some(query.first(name)).filter(|text| !text.is_empty()).map(|text| text == "1");
     let count_range = |name: &str| {
-        Ok::<_, ApiError>((query.strict_option(&format!("{name}_count_gte"))?, query.strict_option(&format!("{name}_count_lte"))?))
+        Ok::<_, ApiError>((
+            query.strict_option(&format!("{name}_count_gte"))?,
+            query.strict_option(&format!("{name}_count_lte"))?,
+        ))
     };
     Ok(ChannelFilter {
         channel_id: query.first("channel_id").to_owned(),
@@ -266,7 +290,8 @@ pub(super) async fn users(State(api): State<Api>, query: Query) -> HandlerResult
     responses((status = 200, body = Listed<DeviceLine>), (status = 400, body = Problem)))]
 pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Query) -> HandlerResult {
     let (page, show_tokens) = (api.paging(&query)?, has_manager_token(&headers, &api.config.manager_token));
-    ok(&users::list_devices(api.sources(), query.first("uid"), query.strict_option("device_flag")?, page, show_tokens).await?)
+    ok(&users::list_devices(api.sources(), query.first("uid"), query.strict_option("device_flag")?, page, show_tokens)
+        .await?)
 }
 
 /// Conversations of a user, or of all users who have a token.
@@ -280,7 +305,13 @@ pub(super) async fn devices(State(api): State<Api>, headers: HeaderMap, query: Q
     responses((status = 200, body = Counted<ConversationLine>), (status = 400, body = Problem)))]
 pub(super) async fn conversations(State(api): State<Api>, query: Query) -> HandlerResult {
     let page = api.paging(&query)?;
-    ok(&users::list_conversations(api.sources(), query.first("uid"), lenient_number(query.first("current_page")), page.limit).await?)
+    ok(&users::list_conversations(
+        api.sources(),
+        query.first("uid"),
+        lenient_number(query.first("current_page")),
+        page.limit,
+    )
+    .await?)
 }
 
 fn channel_key((id, kind): (String, String)) -> ChannelKey {

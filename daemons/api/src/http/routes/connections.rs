@@ -18,8 +18,8 @@ pub(super) struct ConnectionQuery {
     /// Part of the uid; empty: all users.
     #[param(example = "")]
     uid: String,
-    /// `id`, `inMsg`, `outMsg`, `inMsgBytes`, `outMsgBytes`, `inPacket`, `outPacket`, `inPacketBytes`, `outPacketBytes`, `pendingBytes`,
-    /// `uptime`, `idle` or `protoVersion`. Append `Desc` for descending order.
+    /// `id`, `inMsg`, `outMsg`, `inMsgBytes`, `outMsgBytes`, `inPacket`, `outPacket`, `inPacketBytes`,
+    /// `outPacketBytes`, `pendingBytes`, `uptime`, `idle` or `protoVersion`. Append `Desc` for descending order.
     #[param(example = "inMsgDesc")]
     sort: String,
     /// Number of connections to skip.

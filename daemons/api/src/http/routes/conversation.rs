@@ -3,22 +3,25 @@
 use axum::extract::State;
 use wk_business::conversations;
 use wk_business::dto::{
-    ClearUnread, Conversation, ConversationChannels, ConversationSync, ConversationsOfChannels, DeleteConversation, InternalChannel,
-    RecentMessages, RecentOfChannels, SetUnread, Status,
+    ClearUnread, Conversation, ConversationChannels, ConversationSync, ConversationsOfChannels, DeleteConversation,
+    InternalChannel, RecentMessages, RecentOfChannels, SetUnread, Status,
 };
 use wk_business::error::Problem;
 
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body, parse_or_malformed};
 
 /// Conversations of a user with their newest messages, the newest conversation first.
-#[utoipa::path(post, path = "/conversation/sync", operation_id = "sync_conversations", tag = "conversation", request_body = ConversationSync,
+#[utoipa::path(post, path = "/conversation/sync", operation_id = "sync_conversations", tag = "conversation",
+    request_body = ConversationSync,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
-    ok(&conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, parse_body(&body).await?).await?)
+    ok(&conversations::sync(&*api.node, &api.read_permits, api.config.conversations_max, parse_body(&body).await?)
+        .await?)
 }
 
 /// Conversations of a user with the given channels, in the order of the request.
-#[utoipa::path(post, path = "/conversation/syncByChannels", tag = "conversation", request_body = ConversationsOfChannels,
+#[utoipa::path(post, path = "/conversation/syncByChannels", tag = "conversation",
+    request_body = ConversationsOfChannels,
     responses((status = 200, body = Vec<Conversation>), (status = 400, body = Problem)))]
 pub(super) async fn sync_by_channels(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&conversations::sync_channels(&*api.node, &api.read_permits, parse_body(&body).await?).await?)
@@ -55,7 +58,8 @@ pub(super) async fn set_unread(State(api): State<Api>, Utf8Body(body): Utf8Body)
 }
 
 /// Deletes a conversation; the next message shows it again.
-#[utoipa::path(post, path = "/conversations/delete", operation_id = "delete_conversation", tag = "conversation", request_body = DeleteConversation,
+#[utoipa::path(post, path = "/conversations/delete", operation_id = "delete_conversation", tag = "conversation",
+    request_body = DeleteConversation,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn delete(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     ok(&conversations::delete(&*api.node, parse_body(&body).await?).await?)

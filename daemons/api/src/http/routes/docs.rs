@@ -21,8 +21,8 @@ const OPENAPI_PATH: &str = "/docs/openapi.json";
 #[openapi(info(
     title = "WuKongIM",
     description = "HTTP API of the WuKongIM server. Flags are the integers 0 and 1; payloads are standard base64. If a \
-                   managerToken is set, every request needs it in the header `token`: use *Authorize*. The guide `docs/app.md` builds \
-                   a chat app in twelve steps."
+                   managerToken is set, every request needs it in the header `token`: use *Authorize*. The guide \
+                   `docs/app.md` builds a chat app in twelve steps."
 ))]
 struct Document;
 
@@ -33,10 +33,14 @@ pub fn base_document() -> OpenApi {
 
 /// `/docs`, `/docs/openapi.json` and `/docs/health`. In release mode the first two answer 403 (COMPAT).
 pub fn router(document: OpenApi, is_release: bool) -> Router {
-    let health = Router::new().route("/docs/health", get(move || std::future::ready(json_response(StatusCode::OK, &health(is_release)))));
+    let health = Router::new()
+        .route("/docs/health", get(move || std::future::ready(json_response(StatusCode::OK, &health(is_release)))));
     if is_release {
         let forbidden = || async { StatusCode::FORBIDDEN };
-        return health.route("/docs", get(forbidden)).route("/docs/", get(forbidden)).route("/docs/{*rest}", get(forbidden));
+        return health
+            .route("/docs", get(forbidden))
+            .route("/docs/", get(forbidden))
+            .route("/docs/{*rest}", get(forbidden));
     }
     // Keep the document as JSON text, which needs less memory than its parsed form.
     let text = Bytes::from(finalize(&document).to_string());
@@ -47,7 +51,8 @@ pub fn router(document: OpenApi, is_release: bool) -> Router {
 /// Answers whether the pages are enabled, and where they are.
 fn health(is_release: bool) -> serde_json::Value {
     if is_release {
-        return serde_json::json!({"status": "disabled", "service": "docs", "mode": "release", "description": "no API documentation in release mode"});
+        return serde_json::json!({"status": "disabled", "service": "docs", "mode": "release",
+            "description": "no API documentation in release mode"});
     }
     serde_json::json!({
         "status": "ok",

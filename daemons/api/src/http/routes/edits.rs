@@ -7,9 +7,12 @@ use wk_business::dto::{MessageUpdate, MessageUpdates, UpdatedMessage, UpdatedMes
 use wk_business::edits;
 use wk_business::error::{ApiError, Problem};
 
-/// Replaces the payload of a stored message. Its id, sequence, time and order do not change, and it does not become unread again.
-#[utoipa::path(post, path = "/message/update", operation_id = "update_message", tag = "message", request_body = MessageUpdate,
-    responses((status = 200, body = WithData<UpdatedMessage>), (status = 400, body = Problem), (status = 404, body = Problem),
+/// Replaces the payload of a stored message. Its id, sequence, time and order do not change, and it does not become
+/// unread again.
+#[utoipa::path(post, path = "/message/update", operation_id = "update_message", tag = "message",
+    request_body = MessageUpdate,
+    responses((status = 200, body = WithData<UpdatedMessage>), (status = 400, body = Problem),
+        (status = 404, body = Problem),
         (status = 409, body = Problem), (status = 422, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn update(State(api): State<Api>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
     let result = async { edits::update(&*api.node, parse_body(&body?.0).await?, None).await };
@@ -17,7 +20,8 @@ pub(super) async fn update(State(api): State<Api>, body: Result<Utf8Body, ApiErr
 }
 
 /// Messages of a channel that were edited since the last request, each once and with its newest payload.
-#[utoipa::path(post, path = "/channel/messageupdates", operation_id = "list_message_updates", tag = "message", request_body = MessageUpdates,
+#[utoipa::path(post, path = "/channel/messageupdates", operation_id = "list_message_updates", tag = "message",
+    request_body = MessageUpdates,
     responses((status = 200, body = UpdatedMessages), (status = 400, body = Problem), (status = 503, body = Problem)))]
 pub(super) async fn list(State(api): State<Api>, body: Result<Utf8Body, ApiError>) -> HandlerResult {
     let result = async { edits::list(&*api.node, parse_body(&body?.0).await?).await };

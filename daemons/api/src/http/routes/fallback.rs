@@ -1,4 +1,5 @@
-//! Answers requests without a route (`docs/protocol/http.md` §2.1): `404 page not found`, or a redirect if only a trailing slash is wrong.
+//! Answers requests without a route (`docs/protocol/http.md` §2.1): `404 page not found`, or a redirect if only a
+//! trailing slash is wrong.
 
 use std::sync::Arc;
 
@@ -13,7 +14,8 @@ pub(super) struct RouteTable(Arc<[(Method, String)]>);
 impl RouteTable {
     /// Reads the routes of a document.
     pub(super) fn from_openapi(document: &OpenApi) -> Self {
-        let methods = |item: &PathItem| [item.get.as_ref().map(|_| Method::GET), item.post.as_ref().map(|_| Method::POST)];
+        let methods =
+            |item: &PathItem| [item.get.as_ref().map(|_| Method::GET), item.post.as_ref().map(|_| Method::POST)];
         let routes_of_path = |(path, item): (&String, &PathItem)| {
             methods(item).into_iter().flatten().map(|method| (method, path.clone())).collect::<Vec<_>>()
         };
@@ -24,7 +26,9 @@ impl RouteTable {
         let matches_template = |template: &str| {
             let mut segments = path.split('/');
             let is_prefix_match = template.split('/').all(|pattern| {
-                segments.next().is_some_and(|segment| segment == pattern || pattern.starts_with('{') && !segment.is_empty())
+                segments
+                    .next()
+                    .is_some_and(|segment| segment == pattern || pattern.starts_with('{') && !segment.is_empty())
             });
             is_prefix_match && segments.next().is_none()
         };
@@ -71,7 +75,10 @@ mod tests {
         ]));
         let probe = |method: Method, uri: &str| {
             let response = route_table.redirect_or_404(&method, &uri.parse().unwrap());
-            (response.status().as_u16(), response.headers().get(header::LOCATION).map(|value| value.to_str().unwrap().to_owned()))
+            (
+                response.status().as_u16(),
+                response.headers().get(header::LOCATION).map(|value| value.to_str().unwrap().to_owned()),
+            )
         };
         assert_eq!(probe(Method::GET, "/health/?a=1"), (301, Some("/health?a=1".into())));
         assert_eq!(probe(Method::HEAD, "/health/"), (301, Some("/health".into())));

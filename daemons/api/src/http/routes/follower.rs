@@ -1,5 +1,5 @@
-//! Routes of a follower, a node that only keeps a replica of the data. It answers `/route`, probes and `/metrics` itself, and forwards everything else to the
-//! serving node.
+//! Routes of a follower, a node that only keeps a replica of the data. It answers `/route`, probes and `/metrics`
+//! itself, and forwards everything else to the serving node.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,7 +47,8 @@ pub struct FollowerState {
     pub registry: Metrics,
 }
 
-/// Creates the routes of one port. The port for clients has its own limits, so that clients cannot use up those of backends.
+/// Creates the routes of one port. The port for clients has its own limits, so that clients cannot use up those of
+/// backends.
 pub fn router(port: Port, mut state: FollowerState) -> Router {
     if port == Port::Clients {
         state.proxy = state.proxy.for_clients();
@@ -67,29 +68,36 @@ pub fn router(port: Port, mut state: FollowerState) -> Router {
         state.proxy.forward(port, request, PROXY_TIMEOUT).await
     };
     let health = move |State(state): State<FollowerState>, request| forward_probe(port, state, request);
-    let probes =
-        Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz)).layer(middleware::from_fn(layers::cors));
+    let probes = Router::new()
+        .route("/healthz", get(system::healthz))
+        .route("/readyz", get(readyz))
+        .layer(middleware::from_fn(layers::cors));
     let local_routes = match port {
         Port::Http | Port::Https => probes.merge(address_routes(state.auth.clone())).route("/health", get(health)),
         Port::Manager => probes.route("/metrics", get(metrics)),
         Port::Demo => Router::new(),
-        Port::Clients => {
-            Router::new().route("/healthz", get(system::healthz)).route("/readyz", get(readyz_brief)).route("/route", get(public_route))
-        }
+        Port::Clients => Router::new()
+            .route("/healthz", get(system::healthz))
+            .route("/readyz", get(readyz_brief))
+            .route("/route", get(public_route)),
     };
     let metrics_layer = middleware::from_fn_with_state(Arc::new(state.metrics.clone()), layers::record_metrics);
     let mut router = local_routes.method_not_allowed_fallback(forward).fallback(forward);
     if port == Port::Clients {
-        // Web pages must be able to read all answers, including the errors that this node returns while there is no serving node.
+        // Web pages must be able to read all answers, including the errors that this node returns while there is no
+        // serving node.
         router = router.layer(middleware::from_fn(clients::client_headers));
     }
     router.layer(metrics_layer).with_state(state)
 }
 
-/// Routes that return the addresses for clients. Every node answers them itself. They need the token, like all routes of the business API.
+/// Routes that return the addresses for clients. Every node answers them itself. They need the token, like all routes
+/// of the business API.
 fn address_routes(auth: AuthConfig) -> Router<FollowerState> {
-    let routes =
-        Router::new().route("/route", get(route)).route("/route/batch", post(route_batch)).layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
+    let routes = Router::new()
+        .route("/route", get(route))
+        .route("/route/batch", post(route_batch))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX));
     routes.layer(middleware::from_fn_with_state(auth, require_token)).layer(middleware::from_fn(layers::cors))
 }
 
@@ -97,7 +105,9 @@ fn address_routes(auth: AuthConfig) -> Router<FollowerState> {
 async fn forward_probe(port: Port, state: FollowerState, request: Request) -> Response {
     // Allow `PROXY_PROBE_TIMEOUT` for finding the serving node, and the same time for its answer.
     match timeout(PROXY_PROBE_TIMEOUT * 2, state.proxy.forward(port, request, PROXY_PROBE_TIMEOUT)).await {
-        Ok(response) if response.status().is_server_error() => (StatusCode::SERVICE_UNAVAILABLE, response).into_response(),
+        Ok(response) if response.status().is_server_error() => {
+            (StatusCode::SERVICE_UNAVAILABLE, response).into_response()
+        }
         Ok(response) => response,
         Err(_) => ApiError::Unavailable("the node that serves does not answer").into_response(),
     }
@@ -106,7 +116,8 @@ async fn forward_probe(port: Port, state: FollowerState, request: Request) -> Re
 /// Answers whether this node accepts clients, and whether the node that serves runs the daemons that they need.
 async fn readyz(State(state): State<FollowerState>) -> Response {
     let (table, lease) = (state.table.get(), ServingLease::read(&state.runtime_dir));
-    system::readiness_response(follower_readiness(lease.is_some_and(|lease| lease.accepts_clients()), &table), &table).await
+    system::readiness_response(follower_readiness(lease.is_some_and(|lease| lease.accepts_clients()), &table), &table)
+        .await
 }
 
 /// Like [`readyz`], but without details, for unauthenticated callers.
@@ -135,7 +146,12 @@ fn addresses(runtime_dir: &Path, query: &Intranet) -> Result<Addresses, ApiError
     let client_addrs = serving_lease(runtime_dir)?.client_addrs;
     Ok(match query.is_requested() {
         true => Addresses { tcp_addr: client_addrs.intranet_tcp, ..Addresses::default() },
-        false => Addresses { tcp_addr: client_addrs.tcp, ws_addr: client_addrs.ws, wss_addr: client_addrs.wss, tls_addr: client_addrs.tls },
+        false => Addresses {
+            tcp_addr: client_addrs.tcp,
+            ws_addr: client_addrs.ws,
+            wss_addr: client_addrs.wss,
+            tls_addr: client_addrs.tls,
+        },
     })
 }
 
@@ -165,26 +181,39 @@ mod tests {
     /// Creates a port of a node that accepts clients.
     fn test_router(port: Port) -> (tempfile::TempDir, Router) {
         let folder = tempfile::tempdir().unwrap();
-        let client_addrs =
-            pb::Addresses { tcp: "10.0.0.1:5100".into(), intranet_tcp: "192.168.0.1:5100".into(), ..pb::Addresses::default() };
+        let client_addrs = pb::Addresses {
+            tcp: "10.0.0.1:5100".into(),
+            intranet_tcp: "192.168.0.1:5100".into(),
+            ..pb::Addresses::default()
+        };
         ServingLease::write(
-            Some(&ServingLease { serving_node: 1001, client_addrs, expires_at_ms: u64::MAX, can_deliver: true, ..ServingLease::default() }),
+            Some(&ServingLease {
+                serving_node: 1001,
+                client_addrs,
+                expires_at_ms: u64::MAX,
+                can_deliver: true,
+                ..ServingLease::default()
+            }),
             folder.path(),
         )
         .unwrap();
         let (registry, runtime_dir) = (Metrics::new(), Arc::new(folder.path().to_owned()));
         let metrics = ApiMetrics::new(&registry);
         let (proxy, table) = (Proxy::new(metrics.clone()), TableWatch::from_channel(watch::channel(Arc::default()).1));
-        let (auth, instance) =
-            (AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() }, "api@0".parse().unwrap());
+        let (auth, instance) = (
+            AuthConfig { token: wk_config::Secret::new("secret"), allowed_origins: [].into() },
+            "api@0".parse().unwrap(),
+        );
         (folder, router(port, FollowerState { proxy, auth, runtime_dir, table, instance, metrics, registry }))
     }
 
-    /// The port for clients is public: nobody there has the manager token, and addresses of the internal network are not for everybody.
+    /// The port for clients is public: nobody there has the manager token, and addresses of the internal network are
+    /// not for everybody.
     #[tokio::test]
     async fn client_port_serves_public_route_without_token() {
         let (_folder, router) = test_router(Port::Clients);
-        let request = Request::get("/route?intranet=1").header("origin", "https://im.example.com").body(Body::empty()).unwrap();
+        let request =
+            Request::get("/route?intranet=1").header("origin", "https://im.example.com").body(Body::empty()).unwrap();
         let response = router.oneshot(request).await.unwrap();
         assert!(response.status() == StatusCode::OK && response.headers().contains_key("access-control-allow-origin"));
         let body = to_bytes(response.into_body(), 1 << 16).await.unwrap();
@@ -210,7 +239,9 @@ mod tests {
             assert_eq!(unauthenticated.status(), StatusCode::UNAUTHORIZED);
             let request = builder().header("token", "secret").body(Body::from(body.unwrap_or_default())).unwrap();
             let response = router.clone().oneshot(request).await.unwrap();
-            assert!(response.status() == StatusCode::OK && response.headers().contains_key("access-control-allow-origin"));
+            assert!(
+                response.status() == StatusCode::OK && response.headers().contains_key("access-control-allow-origin")
+            );
             String::from_utf8(to_bytes(response.into_body(), 1 << 16).await.unwrap().to_vec()).unwrap()
         };
         assert!(fetch("/route", None).await.contains(r#""tcp_addr":"10.0.0.1:5100""#));

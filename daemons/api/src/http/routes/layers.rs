@@ -24,17 +24,18 @@ use crate::http::auth::is_probe;
 use crate::http::status::Phase;
 use crate::limits::{CLIENT_PERMIT_TIMEOUT, REQUEST_DEADLINE_PER_MIB, SMALL_BODY_BYTES_MAX};
 
-const ALLOW_HEADERS: &str = "Content-Type, Authorization, Content-Length, Accept-Encoding, X-CSRF-Token, token, accept, origin, \
-                             Cache-Control, X-Requested-With, appid, noncestr, sign, timestamp";
+const ALLOW_HEADERS: &str = "Content-Type, Authorization, Content-Length, Accept-Encoding, X-CSRF-Token, token, \
+                             accept, origin, Cache-Control, X-Requested-With, appid, noncestr, sign, timestamp";
 const ALLOW_METHODS: &str = "POST, OPTIONS, GET, PUT,DELETE,PATCH";
 
 const CONTENT_EPOCH: HeaderName = HeaderName::from_static("x-wk-content-epoch");
 
-/// Frequent, cheap routes, which run on the current thread: moving them to another one would cost as much as the request. It also keeps messages in
-/// the order in which they arrived.
+/// Frequent, cheap routes, which run on the current thread: moving them to another one would cost as much as the
+/// request. It also keeps messages in the order in which they arrived.
 const INLINE_PATHS: [&str; 4] = ["/message/send", "/message/event", "/user/token", "/route"];
 
-/// Routes that apps use when they are opened. They also run on the current thread, but leave it when an answer becomes large.
+/// Routes that apps use when they are opened. They also run on the current thread, but leave it when an answer becomes
+/// large.
 const INLINE_FIRST_PATHS: [&str; 7] = [
     "/channel/messagesync",
     "/conversation/sync",
@@ -57,13 +58,17 @@ pub struct RequestLimits {
 
 impl Default for RequestLimits {
     fn default() -> Self {
-        Self { in_flight: Arc::new(Semaphore::new(REQUESTS_MAX)), permit_timeout: Duration::ZERO, body_bytes: Arc::default() }
+        Self {
+            in_flight: Arc::new(Semaphore::new(REQUESTS_MAX)),
+            permit_timeout: Duration::ZERO,
+            body_bytes: Arc::default(),
+        }
     }
 }
 
 impl RequestLimits {
-    /// Limits for clients. Their requests wait for a permit, because after an outage all clients reconnect at once, and their SDKs give up after a
-    /// few attempts.
+    /// Limits for clients. Their requests wait for a permit, because after an outage all clients reconnect at once, and
+    /// their SDKs give up after a few attempts.
     pub(super) fn for_clients() -> Self {
         Self { permit_timeout: CLIENT_PERMIT_TIMEOUT, ..Self::default() }
     }
@@ -71,7 +76,9 @@ impl RequestLimits {
     /// Acquires a permit for a request. `None`: no permit became free in time.
     async fn acquire(&self) -> Option<SemaphorePermit<'_>> {
         match self.in_flight.try_acquire() {
-            Err(_) if !self.permit_timeout.is_zero() => timeout(self.permit_timeout, self.in_flight.acquire()).await.ok()?.ok(),
+            Err(_) if !self.permit_timeout.is_zero() => {
+                timeout(self.permit_timeout, self.in_flight.acquire()).await.ok()?.ok()
+            }
             permit => permit.ok(),
         }
     }
@@ -144,7 +151,11 @@ pub(super) async fn record_metrics(State(metrics): State<Arc<ApiMetrics>>, reque
 
 /// Answers `OPTIONS` before the token is checked, and adds the CORS headers to every answer.
 pub(super) async fn cors(request: Request, next: Next) -> Response {
-    let mut response = if request.method() == Method::OPTIONS { StatusCode::NO_CONTENT.into_response() } else { next.run(request).await };
+    let mut response = if request.method() == Method::OPTIONS {
+        StatusCode::NO_CONTENT.into_response()
+    } else {
+        next.run(request).await
+    };
     let headers = response.headers_mut();
     // Keep the headers that a plugin has set.
     for (name, value) in [
@@ -173,7 +184,9 @@ pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, nex
         api.metrics.count_unavailable(unavailable_reason);
         ApiError::Unavailable(text).into_response()
     };
-    let Some(_permit) = api.request_limits.acquire().await else { return refuse(UnavailableReason::RequestLimit, "too many requests") };
+    let Some(_permit) = api.request_limits.acquire().await else {
+        return refuse(UnavailableReason::RequestLimit, "too many requests");
+    };
     // Check this after the wait, so that a stopping process refuses the requests that have waited.
     match api.gate.phase() {
         Phase::Open => {}
@@ -192,7 +205,8 @@ pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, nex
     if reservation.is_some_and(|reservation| reservation.is_refused.load(Ordering::Relaxed)) {
         return refuse(UnavailableReason::BodyBudget, "too many large requests");
     }
-    // COMPAT: every internal failure of a business route is a 400. Clients get a 503, because they retry only after this status.
+    // COMPAT: every internal failure of a business route is a 400. Clients get a 503, because they retry only after
+    // this status.
     result.unwrap_or_else(|_| {
         if api.request_limits.permit_timeout.is_zero() {
             ApiError::bad_request(DEADLINE_EXCEEDED)
@@ -203,8 +217,8 @@ pub(super) async fn enforce_limits(State(api): State<Api>, request: Request, nex
     })
 }
 
-/// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links. Their answers have a header
-/// with the content epoch, by which clients detect that a backup was restored.
+/// Runs requests that may take long on other threads, so that they do not block the thread with the sockets and links.
+/// Their answers have a header with the content epoch, by which clients detect that a backup was restored.
 pub(super) async fn offload(State(api): State<Api>, request: Request, next: Next) -> Response {
     let path = request.uri().path();
     if INLINE_PATHS.contains(&path) || is_probe(path) {
@@ -212,7 +226,8 @@ pub(super) async fn offload(State(api): State<Api>, request: Request, next: Next
     }
     let starts_inline = INLINE_FIRST_PATHS.contains(&path);
     let handler = memory_budget::scope(next.run(request));
-    let result = if starts_inline { api.threads.run_inline_first(handler).await } else { api.threads.run(handler).await };
+    let result =
+        if starts_inline { api.threads.run_inline_first(handler).await } else { api.threads.run(handler).await };
     let mut response = result.unwrap_or_else(|_| ApiError::Unavailable("server is stopping").into_response());
     let headers = response.headers_mut();
     headers.insert(CONTENT_EPOCH, HeaderValue::from(api.node.content_epoch()));
@@ -243,8 +258,10 @@ mod tests {
     async fn only_client_requests_wait_for_a_permit() {
         let (backends, clients) = (RequestLimits::default(), RequestLimits::for_clients());
         let all_permits = u32::try_from(REQUESTS_MAX).unwrap();
-        let (_backend_permits, client_permits) =
-            (backends.in_flight.acquire_many(all_permits).await, clients.in_flight.acquire_many(all_permits).await.unwrap());
+        let (_backend_permits, client_permits) = (
+            backends.in_flight.acquire_many(all_permits).await,
+            clients.in_flight.acquire_many(all_permits).await.unwrap(),
+        );
         let now = tokio::time::Instant::now();
         assert!(backends.acquire().await.is_none() && now.elapsed().is_zero());
         assert!(clients.acquire().await.is_none() && now.elapsed() >= CLIENT_PERMIT_TIMEOUT);
@@ -257,8 +274,9 @@ mod tests {
 
     #[test]
     fn request_timeout_grows_with_body_size() {
-        let post =
-            |bytes: usize| Request::post("/").header(header::CONTENT_LENGTH, bytes).body(axum::body::Body::empty()).expect("a request");
+        let post = |bytes: usize| {
+            Request::post("/").header(header::CONTENT_LENGTH, bytes).body(axum::body::Body::empty()).expect("a request")
+        };
         for (bytes, seconds) in [(0, 30), (1 << 10, 30), (5 << 20, 180), (BODY_BYTES_MAX, 270)] {
             assert_eq!(request_timeout(body_size_bound(&post(bytes))).as_secs(), seconds, "{bytes}");
         }

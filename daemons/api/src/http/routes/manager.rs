@@ -19,7 +19,10 @@ use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 
 /// Redirects browsers to the pages. Programs get the answer of the original.
 pub(super) async fn root(headers: HeaderMap) -> Response {
-    let is_browser = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).is_some_and(|accept| accept.contains("text/html"));
+    let is_browser = headers
+        .get(header::ACCEPT)
+        .and_then(|value| value.to_str().ok())
+        .is_some_and(|accept| accept.contains("text/html"));
     if is_browser {
         return Redirect::to("/web/").into_response();
     }
@@ -28,7 +31,12 @@ pub(super) async fn root(headers: HeaderMap) -> Response {
 
 pub(super) async fn redirect_to_web() -> Response {
     let content_type = (header::CONTENT_TYPE, "text/html; charset=utf-8");
-    (StatusCode::MOVED_PERMANENTLY, [(header::LOCATION, "/web/"), content_type], "<a href=\"/web/\">Moved Permanently</a>.").into_response()
+    (
+        StatusCode::MOVED_PERMANENTLY,
+        [(header::LOCATION, "/web/"), content_type],
+        "<a href=\"/web/\">Moved Permanently</a>.",
+    )
+        .into_response()
 }
 
 /// Signs in an operator, and returns a token.
@@ -46,7 +54,8 @@ pub(super) async fn login(
         ("", _) => return Err(ApiError::bad_request("用户名不能为空")),
         _ => {}
     }
-    let peer_addr = peer_addr.map_or(IpAddr::from([0, 0, 0, 0]), |Extension(ConnectInfo(PeerAddr(address)))| address.ip());
+    let peer_addr =
+        peer_addr.map_or(IpAddr::from([0, 0, 0, 0]), |Extension(ConnectInfo(PeerAddr(address)))| address.ip());
     let client_ip = api.config.proxies.client_ip(peer_addr, &headers);
     match api.sign_in.sign_in(client_ip, &username, &password).await {
         Ok(operator) => {
@@ -54,7 +63,9 @@ pub(super) async fn login(
             ok(&LoggedIn { username, token, exp, permissions: operator.rights.to_string() })
         }
         Err(SignInError::InvalidCredentials) => Err(ApiError::bad_request("用户名或密码错误")),
-        Err(SignInError::RateLimited(time)) => Err(ApiError::Refused(format!("尝试次数过多，请在 {} 秒后重试", time.as_secs() + 1).into())),
+        Err(SignInError::RateLimited(time)) => {
+            Err(ApiError::Refused(format!("尝试次数过多，请在 {} 秒后重试", time.as_secs() + 1).into()))
+        }
     }
 }
 
@@ -80,5 +91,11 @@ pub(super) async fn system_chart(State(api): State<Api>, query: Query) -> Handle
 
 async fn chart(api: &Api, query: &Query, series: Vec<ChartField>) -> HandlerResult {
     let now_s = u64::try_from(unix_ms()).unwrap_or(0) / 1000;
-    ok(&charts::query_chart(&api.config.monitoring.prometheus_url, series, lenient_number(query.first("latest")), now_s).await)
+    ok(&charts::query_chart(
+        &api.config.monitoring.prometheus_url,
+        series,
+        lenient_number(query.first("latest")),
+        now_s,
+    )
+    .await)
 }

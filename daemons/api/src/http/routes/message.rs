@@ -4,8 +4,9 @@ use axum::Extension;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use wk_business::dto::{
-    CommandSync, CommandSyncAck, CountReaders, CountedReaders, EventSync, FindMessage, FindMessages, FoundMessage, MaxSeq, MessageEvent,
-    MessageResp, MessageSend, MessageSendBatch, MessageSync, Sent, SentBatch, Status, SyncedEvents, SyncedMessages, TakenEvent, WithData,
+    CommandSync, CommandSyncAck, CountReaders, CountedReaders, EventSync, FindMessage, FindMessages, FoundMessage,
+    MaxSeq, MessageEvent, MessageResp, MessageSend, MessageSendBatch, MessageSync, Sent, SentBatch, Status,
+    SyncedEvents, SyncedMessages, TakenEvent, WithData,
 };
 use wk_business::error::{ApiError, Problem};
 use wk_business::events::append::append;
@@ -20,10 +21,15 @@ use super::query::{self, Query};
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body, parse_or_malformed};
 use crate::proxy::ClientMsgNo;
 
-/// Sends a message to a channel, or a command to a list of users. The status is 200 even if the channel refuses the message.
+/// Sends a message to a channel, or a command to a list of users. The status is 200 even if the channel refuses the
+/// message.
 #[utoipa::path(post, path = "/message/send", tag = "message", request_body = MessageSend,
     responses((status = 200, body = Sent), (status = 400, body = Problem)))]
-pub(super) async fn send(State(api): State<Api>, client_msg_no: Option<Extension<ClientMsgNo>>, Utf8Body(body): Utf8Body) -> HandlerResult {
+pub(super) async fn send(
+    State(api): State<Api>,
+    client_msg_no: Option<Extension<ClientMsgNo>>,
+    Utf8Body(body): Utf8Body,
+) -> HandlerResult {
     match sending::send_idempotent(&*api.node, parse_body(&body).await?, default_client_msg_no(client_msg_no)).await? {
         SendResponse::Channel(sent) => ok(&sent),
         SendResponse::Subscribers(status) => ok(&status),
@@ -31,7 +37,8 @@ pub(super) async fn send(State(api): State<Api>, client_msg_no: Option<Extension
 }
 
 /// Number of members who have read messages of a channel.
-#[utoipa::path(post, path = "/message/readers", operation_id = "count_readers", tag = "message", request_body = CountReaders,
+#[utoipa::path(post, path = "/message/readers", operation_id = "count_readers", tag = "message",
+    request_body = CountReaders,
     responses((status = 200, body = CountedReaders), (status = 400, body = Problem)))]
 pub(super) async fn readers(State(api): State<Api>, StrictJson(request): StrictJson<CountReaders>) -> HandlerResult {
     ok(&conversations::count_readers(&*api.node, request).await?)
@@ -48,7 +55,8 @@ pub(super) async fn send_batch(
     ok(&sending::send_batch(&*api.node, parse_body(&body).await?, &default_client_msg_no(client_msg_no)).await?)
 }
 
-/// Returns the `client_msg_no` to use if the request has none. It comes from the node that forwarded the request, or is newly generated.
+/// Returns the `client_msg_no` to use if the request has none. It comes from the node that forwarded the request, or is
+/// newly generated.
 fn default_client_msg_no(forwarded: Option<Extension<ClientMsgNo>>) -> String {
     forwarded.map_or_else(sending::new_client_msg_no, |Extension(ClientMsgNo(client_msg_no))| client_msg_no.to_string())
 }
@@ -152,7 +160,9 @@ impl<S: Sync> FromRequestParts<S> for NumberQuery {
     responses((status = 200, body = FoundMessage), (status = 400, body = Problem)))]
 pub(super) async fn by_number(State(api): State<Api>, query: NumberQuery) -> HandlerResult {
     let kind = ChannelType(query.channel_type);
-    message_or_missing(message_lookup::find_by_client_msg_no(&*api.node, &query.channel_id, kind, &query.client_msg_no).await?)
+    message_or_missing(
+        message_lookup::find_by_client_msg_no(&*api.node, &query.channel_id, kind, &query.client_msg_no).await?,
+    )
 }
 
 fn message_or_missing(message: Option<MessageResp>) -> HandlerResult {

@@ -1,5 +1,5 @@
-//! Routes for plugins (`docs/protocol/http.md` §13). Changes need an operator's right ([`wk_business::operators::rights`]). COMPAT: on the business
-//! port the manager token does not give this right.
+//! Routes for plugins (`docs/protocol/http.md` §13). Changes need an operator's right
+//! ([`wk_business::operators::rights`]). COMPAT: on the business port the manager token does not give this right.
 
 use axum::body::Bytes;
 use axum::extract::{Path, State};
@@ -10,7 +10,8 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use wk_business::dto::json::raw_member;
 use wk_business::dto::{
-    BoundUser, Configured, InstalledPlugin, NamedPlugin, PluginConfig, PluginInfo, PluginSource, Status, UninstalledPlugin, UserPlugin,
+    BoundUser, Configured, InstalledPlugin, NamedPlugin, PluginConfig, PluginInfo, PluginSource, Status,
+    UninstalledPlugin, UserPlugin,
 };
 use wk_business::error::{ApiError, Problem};
 use wk_business::plugins::{self, bindings, proxy};
@@ -108,7 +109,8 @@ async fn forward_to_plugin(
 
 /// Configures a plugin of this node. Like all changes of plugins, this needs an operator's right.
 #[utoipa::path(post, path = "/pluginconfig/{no}", operation_id = "configure_plugin", tag = "plugins",
-    params(("no" = String, Path, description = "Id of the plugin", example = "wk.plugin.ai-example")), request_body = PluginConfig,
+    params(("no" = String, Path, description = "Id of the plugin", example = "wk.plugin.ai-example")),
+    request_body = PluginConfig,
     responses((status = 200, body = Configured), (status = 400, body = Problem)))]
 async fn configure(State(api): State<Api>, Path(no): Path<String>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: PluginConfig = parse_body(&body).await?;
@@ -127,7 +129,8 @@ async fn bind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult
 }
 
 /// Stops a plugin from answering for a user.
-#[utoipa::path(post, path = "/plugin/unbind", operation_id = "unbind_plugin", tag = "plugins", request_body = UserPlugin,
+#[utoipa::path(post, path = "/plugin/unbind", operation_id = "unbind_plugin", tag = "plugins",
+    request_body = UserPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn unbind(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     change_binding(&api, &body, false).await
@@ -142,7 +145,8 @@ async fn change_binding(api: &Api, body: &Bytes, is_bind: bool) -> HandlerResult
 }
 
 /// Deletes a plugin.
-#[utoipa::path(post, path = "/plugin/uninstall", operation_id = "uninstall_plugin", tag = "plugins", request_body = UninstalledPlugin,
+#[utoipa::path(post, path = "/plugin/uninstall", operation_id = "uninstall_plugin", tag = "plugins",
+    request_body = UninstalledPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: UninstalledPlugin = parse_body(&body).await?;
@@ -154,7 +158,8 @@ async fn uninstall(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerR
 }
 
 /// Installs a plugin from a URL.
-#[utoipa::path(post, path = "/plugin/install", operation_id = "install_plugin", tag = "plugins", request_body = PluginSource,
+#[utoipa::path(post, path = "/plugin/install", operation_id = "install_plugin", tag = "plugins",
+    request_body = PluginSource,
     responses((status = 200, body = InstalledPlugin), (status = 400, body = Problem)))]
 async fn install(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: PluginSource = parse_body(&body).await?;
@@ -162,7 +167,8 @@ async fn install(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerRes
 }
 
 /// Ends the process of a plugin and starts it again.
-#[utoipa::path(post, path = "/plugin/restart", operation_id = "restart_plugin", tag = "plugins", request_body = NamedPlugin,
+#[utoipa::path(post, path = "/plugin/restart", operation_id = "restart_plugin", tag = "plugins",
+    request_body = NamedPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn restart(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: NamedPlugin = parse_body(&body).await?;
@@ -171,7 +177,8 @@ async fn restart(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerRes
 }
 
 /// Starts a plugin that was disabled.
-#[utoipa::path(post, path = "/plugin/enable", operation_id = "enable_plugin", tag = "plugins", request_body = NamedPlugin,
+#[utoipa::path(post, path = "/plugin/enable", operation_id = "enable_plugin", tag = "plugins",
+    request_body = NamedPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn enable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: NamedPlugin = parse_body(&body).await?;
@@ -180,7 +187,8 @@ async fn enable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResu
 }
 
 /// Stops a plugin until it is enabled again.
-#[utoipa::path(post, path = "/plugin/disable", operation_id = "disable_plugin", tag = "plugins", request_body = NamedPlugin,
+#[utoipa::path(post, path = "/plugin/disable", operation_id = "disable_plugin", tag = "plugins",
+    request_body = NamedPlugin,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let request: NamedPlugin = parse_body(&body).await?;
@@ -191,7 +199,8 @@ async fn disable(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerRes
 /// The last lines of a plugin's output.
 #[utoipa::path(get, path = "/plugin/log", operation_id = "plugin_log", tag = "plugins",
     params(
-        ("plugin_no" = String, Query, description = "Id of the plugin", min_length = 1, example = "wk.plugin.ai-example"),
+        ("plugin_no" = String, Query, description = "Id of the plugin", min_length = 1,
+            example = "wk.plugin.ai-example"),
         ("lines" = u32, Query, description = "Maximum number of lines; 0: all", example = 100),
         ("node_id" = u64, Query, description = "0: this node", example = 0),
     ),

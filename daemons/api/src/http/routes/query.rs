@@ -1,5 +1,6 @@
-//! Reads query parameters like the original: names are case-sensitive, the first of several values counts, and a pair that cannot be decoded is
-//! ignored. A query is refused only if it is not UTF-8, because decoding would corrupt the ids in it.
+//! Reads query parameters like the original: names are case-sensitive, the first of several values counts, and a pair
+//! that cannot be decoded is ignored. A query is refused only if it is not UTF-8, because decoding would corrupt the
+//! ids in it.
 
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
@@ -27,9 +28,12 @@ impl Query {
     /// Reads the query of a URL.
     pub(super) fn from_uri(uri: &Uri) -> Result<Self, ApiError> {
         let query = Self::parse(uri.query().unwrap_or_default());
-        let is_invalid_utf8 = query.0.iter().any(|(name, value)| text::has_invalid_utf8(uri.query().unwrap_or_default(), &[name, value]));
+        let is_invalid_utf8 =
+            query.0.iter().any(|(name, value)| text::has_invalid_utf8(uri.query().unwrap_or_default(), &[name, value]));
         if is_invalid_utf8 {
-            Err(ApiError::bad_request("参数不是UTF-8编码！ The address is not UTF-8, perhaps it is GBK: encode it as UTF-8"))
+            Err(ApiError::bad_request(
+                "参数不是UTF-8编码！ The address is not UTF-8, perhaps it is GBK: encode it as UTF-8",
+            ))
         } else {
             Ok(query)
         }
@@ -46,8 +50,8 @@ impl Query {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
-    /// Refuses parameters that are misspelled or given twice. For routes that the original does not have. Other unknown ones are ignored, because
-    /// gateways and browsers add their own.
+    /// Refuses parameters that are misspelled or given twice. For routes that the original does not have. Other unknown
+    /// ones are ignored, because gateways and browsers add their own.
     pub(super) fn check_names(&self, known: &[&'static str]) -> Result<(), ApiError> {
         let refuse = |reason: &dyn std::fmt::Display| Err(ApiError::Refused(format!("{MALFORMED}: {reason}").into()));
         let is_misspelled = |name: &&str| !known.contains(name) && closest_name(name, known.iter().copied()).is_some();
@@ -60,8 +64,8 @@ impl Query {
         }
     }
 
-    /// Reads a number, and refuses invalid ones. Use it for routes that the original does not have, and for filters, because ignoring an invalid
-    /// filter would return too much. 0: the parameter is missing.
+    /// Reads a number, and refuses invalid ones. Use it for routes that the original does not have, and for filters,
+    /// because ignoring an invalid filter would return too much. 0: the parameter is missing.
     pub(super) fn strict_number<T: std::str::FromStr + Default>(&self, name: &str) -> Result<T, ApiError> {
         self.strict_option(name).map(Option::unwrap_or_default)
     }
@@ -100,7 +104,9 @@ fn invalid_number(name: &str, text: &str) -> ApiError {
 
 /// Whether every `%` is followed by two hexadecimal digits.
 fn has_valid_escapes(text: &str) -> bool {
-    text.split('%').skip(1).all(|rest| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit()))
+    text.split('%')
+        .skip(1)
+        .all(|rest| matches!(rest.as_bytes(), [a, b, ..] if a.is_ascii_hexdigit() && b.is_ascii_hexdigit()))
 }
 
 /// Reads a number in a query. COMPAT: an invalid one is 0.

@@ -1,4 +1,5 @@
-//! Routes that delete messages (`docs/protocol/http.md` §7). The original has none of them, so all requests are read strictly.
+//! Routes that delete messages (`docs/protocol/http.md` §7). The original has none of them, so all requests are read
+//! strictly.
 
 use axum::extract::State;
 use wk_business::dto::{ChannelLimits, ChannelRetention, ClearMessages, DeleteMessages, DeletedMessages, Status};
@@ -10,7 +11,8 @@ use super::query::Query;
 use super::{Api, HandlerResult, ok};
 
 /// Deletes messages of a channel, selected by sequence, id or client number.
-#[utoipa::path(post, path = "/messages/delete", operation_id = "delete_messages", tag = "message", request_body = DeleteMessages,
+#[utoipa::path(post, path = "/messages/delete", operation_id = "delete_messages", tag = "message",
+    request_body = DeleteMessages,
     responses((status = 200, body = DeletedMessages), (status = 400, body = Problem)))]
 pub(super) async fn delete(State(api): State<Api>, StrictJson(request): StrictJson<DeleteMessages>) -> HandlerResult {
     ok(&retention::delete(&*api.node, request).await?)
@@ -33,7 +35,8 @@ pub(super) async fn set(State(api): State<Api>, StrictJson(request): StrictJson<
 /// Retention limits of a channel: its own limits, and the limits in effect, which include the configuration.
 #[utoipa::path(get, path = "/channel/retention", tag = "channel",
     params(
-        ("channel_id" = String, Query, description = "Channel; for type 1 the other user", min_length = 1, example = "group1"),
+        ("channel_id" = String, Query, description = "Channel; for type 1 the other user", min_length = 1,
+            example = "group1"),
         ("channel_type" = u8, Query, description = "Type", minimum = 1, example = 2),
         ("login_uid" = String, Query, description = "One of the two people of a person channel", example = "u1"),
     ),

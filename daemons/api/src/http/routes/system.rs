@@ -28,7 +28,8 @@ pub(super) struct Health {
 }
 
 /// Whether the cluster can be used.
-#[utoipa::path(get, path = "/health", tag = "system", responses((status = 200, body = Health), (status = 500, body = Health)))]
+#[utoipa::path(get, path = "/health", tag = "system",
+    responses((status = 200, body = Health), (status = 500, body = Health)))]
 pub(super) async fn health(State(api): State<Api>) -> Response {
     let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
     let query = pb::Query { of: Some(pb::query::Of::Row(row)) };
@@ -56,9 +57,10 @@ pub(super) async fn healthz() -> Response {
     json_response(StatusCode::OK, &Health { status: "ok", message: None })
 }
 
-/// Whether this node accepts clients and requests, and which components block it. A nearly full disk is reported, but the node stays ready, because
-/// only writes fail. Problems of other nodes are not reported.
-#[utoipa::path(get, path = "/readyz", tag = "system", responses((status = 200, body = Readiness), (status = 503, body = Readiness)))]
+/// Whether this node accepts clients and requests, and which components block it. A nearly full disk is reported, but
+/// the node stays ready, because only writes fail. Problems of other nodes are not reported.
+#[utoipa::path(get, path = "/readyz", tag = "system",
+    responses((status = 200, body = Readiness), (status = 503, body = Readiness)))]
 pub(super) async fn readyz(State(api): State<Api>) -> Response {
     let table = api.table.get();
     readiness_response(readiness(api.gate.phase(), &table), &table).await
@@ -71,7 +73,10 @@ pub(super) async fn readiness_response(mut readiness: Readiness, table: &Table) 
     {
         readiness = Readiness::from_problem(problem);
     }
-    json_response(if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, &readiness)
+    json_response(
+        if readiness.status == "ready" { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE },
+        &readiness,
+    )
 }
 
 /// State of the migration from an older version. The answer is constant, because this server has no such migration.
@@ -130,7 +135,8 @@ pub(super) async fn route(State(api): State<Api>, query: Intranet) -> HandlerRes
 }
 
 /// Addresses for a list of users. The answer has a single element, which lists all the users.
-#[utoipa::path(post, path = "/route/batch", tag = "system", params(Intranet), request_body(content = Vec<String>, example = json!(["u1", "u2"])),
+#[utoipa::path(post, path = "/route/batch", tag = "system", params(Intranet),
+    request_body(content = Vec<String>, example = json!(["u1", "u2"])),
     responses((status = 200, body = Vec<BatchAddresses>), (status = 400, body = Problem)))]
 pub(super) async fn route_batch(State(api): State<Api>, query: Intranet, Utf8Body(body): Utf8Body) -> HandlerResult {
     let uids: Vec<String> = parse_or_malformed(&body).await?;

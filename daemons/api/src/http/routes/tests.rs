@@ -96,7 +96,9 @@ impl Node for FakeNode {
         }
         let rows = self.rows.lock();
         let resolve = |query: pb::Query| match query.of {
-            Some(pb::query::Of::Row(key)) => pb::Answer { value: rows.get(&(key.id, key.sub)).cloned(), ..Default::default() },
+            Some(pb::query::Of::Row(key)) => {
+                pb::Answer { value: rows.get(&(key.id, key.sub)).cloned(), ..Default::default() }
+            }
             Some(pb::query::Of::LastSeq(_)) => pb::Answer { number: 2, ..Default::default() },
             _ => pb::Answer::default(),
         };
@@ -150,7 +152,12 @@ impl Node for FakeNode {
     }
 
     fn announce_edit(&self, notice: &EditNotice<'_>) {
-        self.announced_edits.lock().push((notice.channel_id.into(), notice.message_id, notice.message_seq, notice.version));
+        self.announced_edits.lock().push((
+            notice.channel_id.into(),
+            notice.message_id,
+            notice.message_seq,
+            notice.version,
+        ));
     }
 
     async fn edited_messages(&self, request: pb::EditedRequest) -> Result<pb::EditedReply, NodeError> {
@@ -198,10 +205,17 @@ impl Node for FakeNode {
         self.fail_if_set()?;
         let members = if request.without.is_empty() { 3 } else { 2 };
         let read_by = |message_seq| pb::ReadBy { message_seq, read: 1, unread: members - 1 };
-        Ok(pb::ReadersReply { messages: request.message_seqs.into_iter().filter(|seq| *seq <= 2).map(read_by).collect() })
+        Ok(pb::ReadersReply {
+            messages: request.message_seqs.into_iter().filter(|seq| *seq <= 2).map(read_by).collect(),
+        })
     }
 
-    async fn conversations(&self, _: &str, _: Option<pb::ChannelRef>, _: u32) -> Result<pb::ConversationsReply, NodeError> {
+    async fn conversations(
+        &self,
+        _: &str,
+        _: Option<pb::ChannelRef>,
+        _: u32,
+    ) -> Result<pb::ConversationsReply, NodeError> {
         self.fail_if_set()?;
         Ok(pb::ConversationsReply::default())
     }
@@ -237,7 +251,8 @@ impl Node for FakeNode {
 
     async fn online_conns(&self, _: Vec<String>) -> Result<Vec<worker::OnlineConn>, NodeError> {
         self.fail_if_set()?;
-        let conn = |uid: &str, flag| worker::OnlineConn { uid: uid.into(), device_flag: flag, device_level: 1, conn: 1 };
+        let conn =
+            |uid: &str, flag| worker::OnlineConn { uid: uid.into(), device_flag: flag, device_level: 1, conn: 1 };
         Ok(vec![conn("u2", 0), conn("u1", 1), conn("u1", 2)])
     }
 
@@ -264,12 +279,26 @@ impl Node for FakeNode {
     }
 
     async fn send_event(&self, event: Event<'_>) -> Result<EventOutcome, NodeError> {
-        self.events.lock().push((event.channel_id.into(), event.from_uid.into(), event.key.into(), event.payload.into()));
+        self.events.lock().push((
+            event.channel_id.into(),
+            event.from_uid.into(),
+            event.key.into(),
+            event.payload.into(),
+        ));
         let refused = (event.kind == "refused").then_some(EventRefusal::KeyClosed);
-        Ok(EventOutcome { refusal: refused, seq: 4, status: "open".into(), id: event.id.into(), from_uid: "bot".into() })
+        Ok(EventOutcome {
+            refusal: refused,
+            seq: 4,
+            status: "open".into(),
+            id: event.id.into(),
+            from_uid: "bot".into(),
+        })
     }
 
-    async fn stored_events(&self, pb::EventsRequest { of: streams, .. }: pb::EventsRequest) -> Result<Vec<pb::Events>, NodeError> {
+    async fn stored_events(
+        &self,
+        pb::EventsRequest { of: streams, .. }: pb::EventsRequest,
+    ) -> Result<Vec<pb::Events>, NodeError> {
         self.fail_if_set()?;
         Ok(vec![pb::Events::default(); streams.len()])
     }
@@ -292,7 +321,11 @@ impl Node for FakeNode {
         assert!(item.conn.is_none() && item.system_device && item.message.message_id == message_id);
         // Message 9 is already stored with this `client_msg_no`.
         let stored_id = if item.message.client_msg_no == "twice" { 9 } else { message_id };
-        let reason = if item.message.payload.windows(4).any(|part| part == b"spam") { Reason::NOT_ALLOW_SEND } else { Reason::SUCCESS };
+        let reason = if item.message.payload.windows(4).any(|part| part == b"spam") {
+            Reason::NOT_ALLOW_SEND
+        } else {
+            Reason::SUCCESS
+        };
         self.sent.lock().push(body);
         let send_delay = *self.send_delay.lock();
         if !send_delay.is_zero() {

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::State;
-use wk_business::dto::{BarUser, BarredUsers, DeviceQuit, EraseUser, Erased, FreeUser, OnlineStatus, Status, SystemUids, UpdateToken};
+use wk_business::dto::{
+    BarUser, BarredUsers, DeviceQuit, EraseUser, Erased, FreeUser, OnlineStatus, Status, SystemUids, UpdateToken,
+};
 use wk_business::error::Problem;
 use wk_business::restrictions::{self, Kind};
 use wk_business::{system_accounts, users};
@@ -14,7 +16,8 @@ use super::query::Query;
 use super::{Api, HandlerResult, Utf8Body, ok, parse_body};
 use crate::http::auth::Caller;
 
-/// Registers or refreshes the token of a user's device class. The status is 19 for a banned user, and 24 for a disbanded one.
+/// Registers or refreshes the token of a user's device class. The status is 19 for a banned user, and 24 for a
+/// disbanded one.
 #[utoipa::path(post, path = "/user/token", tag = "user", request_body = UpdateToken,
     responses((status = 200, body = Status), (status = 400, body = Problem)))]
 pub(super) async fn token(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
@@ -29,7 +32,8 @@ pub(super) async fn device_quit(State(api): State<Api>, Utf8Body(body): Utf8Body
 }
 
 /// Live connections of users; offline users are left out.
-#[utoipa::path(post, path = "/user/onlinestatus", tag = "user", request_body(content = Vec<String>, example = json!(["u1", "u2"])),
+#[utoipa::path(post, path = "/user/onlinestatus", tag = "user",
+    request_body(content = Vec<String>, example = json!(["u1", "u2"])),
     responses((status = 200, body = Vec<OnlineStatus>), (status = 400, body = Problem)))]
 pub(super) async fn onlinestatus(State(api): State<Api>, Utf8Body(body): Utf8Body) -> HandlerResult {
     let uids: Vec<String> = parse_body(&body).await?;
@@ -120,7 +124,8 @@ pub(super) async fn bans(State(api): State<Api>, query: Query) -> HandlerResult 
     ok(&restrictions::list_users(&*api.monitor, query.strict_number("from")?).await?)
 }
 
-/// Erases a person: messages, tokens, entries in lists, read positions. If `done` is false in the answer, the erasure continues in the background.
+/// Erases a person: messages, tokens, entries in lists, read positions. If `done` is false in the answer, the erasure
+/// continues in the background.
 #[utoipa::path(post, path = "/user/erase", tag = "user", request_body = EraseUser,
     responses((status = 200, body = Erased), (status = 400, body = Problem)))]
 pub(super) async fn erase(

@@ -18,7 +18,8 @@ impl Recorder {
     fn routes(&self, reply: Option<&'static str>) -> Router {
         let recorder = self.clone();
         Router::new().fallback(move |client_msg_no: Option<Extension<ClientMsgNo>>, body: String| async move {
-            let client_msg_no = client_msg_no.map_or_else(String::new, |Extension(ClientMsgNo(client_msg_no))| client_msg_no.to_string());
+            let client_msg_no = client_msg_no
+                .map_or_else(String::new, |Extension(ClientMsgNo(client_msg_no))| client_msg_no.to_string());
             recorder.requests.lock().push((client_msg_no, body));
             recorder.received.notify_one();
             match reply {
@@ -29,7 +30,8 @@ impl Recorder {
     }
 }
 
-/// Sends a request to a node, and then makes that node fail with `fail`. Returns the client's answer after the next node serves.
+/// Sends a request to a node, and then makes that node fail with `fail`. Returns the client's answer after the next
+/// node serves.
 async fn request_across_failover(
     send: impl AsyncFn(&Follower) -> (u16, String),
     fail: impl FnOnce(&mut ServingNode),
@@ -69,7 +71,10 @@ async fn request_waits_for_the_next_serving_node() {
 async fn request_times_out_without_serving_node() {
     let (proxy, started) = (Proxy::new(ApiMetrics::new(&Metrics::new())), Instant::now());
     let response = proxy.forward(Port::Http, Request::new(Body::empty()), PROXY_TIMEOUT).await;
-    assert_eq!((response.status(), response.headers().contains_key("retry-after")), (StatusCode::SERVICE_UNAVAILABLE, true));
+    assert_eq!(
+        (response.status(), response.headers().contains_key("retry-after")),
+        (StatusCode::SERVICE_UNAVAILABLE, true)
+    );
     assert!((PROXY_TIMEOUT..PROXY_TIMEOUT * 2).contains(&started.elapsed()), "{:?}", started.elapsed());
 }
 
@@ -88,8 +93,12 @@ async fn waiting_clients_do_not_block_backends() {
         started.elapsed()
     };
     let waiting = join_all((0..REQUESTS_MAX).map(|_| forward(&clients, Port::Clients)));
-    let (_, client, backend) = tokio::join!(waiting, refused_after(&clients, Port::Clients), refused_after(&proxy, Port::Http));
-    assert!((PROXY_TIMEOUT..PROXY_TIMEOUT * 3 / 2).contains(&backend), "the backend waits only for the next node: {backend:?}");
+    let (_, client, backend) =
+        tokio::join!(waiting, refused_after(&clients, Port::Clients), refused_after(&proxy, Port::Http));
+    assert!(
+        (PROXY_TIMEOUT..PROXY_TIMEOUT * 3 / 2).contains(&backend),
+        "the backend waits only for the next node: {backend:?}"
+    );
     assert!(client >= crate::limits::CLIENT_PERMIT_TIMEOUT, "a further client waits for its place, too: {client:?}");
 }
 
@@ -103,7 +112,8 @@ async fn shutdown_fails_waiting_requests() {
 #[tokio::test]
 async fn idempotent_request_is_retried_with_same_client_msg_no() {
     for path in ["/conversation/sync", "/message/send"] {
-        let (response, recorders) = request_across_failover(async |follower| follower.post(path, "body").await, ServingNode::kill).await;
+        let (response, recorders) =
+            request_across_failover(async |follower| follower.post(path, "body").await, ServingNode::kill).await;
         assert_eq!(response, (200, "next".to_owned()));
         let [first, next] = recorders.map(|recorder| recorder.requests.lock().clone());
         assert_eq!((first.len(), &first), (1, &next), "the same request");
@@ -123,7 +133,10 @@ async fn unretryable_request_reports_unknown_outcome() {
     for (path, body) in [("/message/event", "word"), ("/plugin/install", ""), ("/user/token", &large)] {
         let ((status, text), [_, next]) =
             request_across_failover(async |follower| follower.post(path, body).await, ServingNode::kill).await;
-        assert!(status == 502 && text.contains("may have been carried out") && text.contains(r#""status":502"#), "{path}: {text}");
+        assert!(
+            status == 502 && text.contains("may have been carried out") && text.contains(r#""status":502"#),
+            "{path}: {text}"
+        );
         assert!(next.requests.lock().is_empty());
     }
 }
@@ -173,7 +186,11 @@ async fn request_refused_by_quiescing_node_goes_to_next_node() {
     assert_eq!(follower.get("/").await, (200, "first".to_owned()));
     assert_eq!(follower.post("/plugin/install", "").await.0, 503, "its own answer while it does not stop");
     first.gate.quiesce();
-    assert_eq!(follower.post("/plugins/shop/order", "").await.0, 503, "the answer of a plugin that has had the request");
+    assert_eq!(
+        follower.post("/plugins/shop/order", "").await.0,
+        503,
+        "the answer of a plugin that has had the request"
+    );
     let (response, ()) = tokio::join!(follower.post("/plugin/install", "once"), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         follower.follow(Some(&other));

@@ -71,8 +71,11 @@ async fn large_bodies_stream_both_ways_over_few_connections() {
 async fn get_request_may_have_chunked_body() {
     let serving_node = ServingNode::start(1002, routes());
     let follower = Follower::for_node(&serving_node);
-    let request =
-        follower.http.get(follower.url("/echo")).header("transfer-encoding", "chunked").body(streamed_body(stream::iter([test_chunk(1)])));
+    let request = follower
+        .http
+        .get(follower.url("/echo"))
+        .header("transfer-encoding", "chunked")
+        .body(streamed_body(stream::iter([test_chunk(1)])));
     assert_eq!(status_and_body(request.send().await.unwrap()).await.1.as_bytes(), test_chunk(1));
 }
 
@@ -100,7 +103,10 @@ async fn client_address_is_forwarded_and_cannot_be_forged() {
         .header("connection", "keep-alive, x-hop")
         .header("x-hop", "1");
     let (status, body) = status_and_body(forged.send().await.unwrap()).await;
-    assert!(status == 200 && body.starts_with("127.0.0.1:") && !body.contains("wk-") && !body.contains("hop"), "{body}");
+    assert!(
+        status == 200 && body.starts_with("127.0.0.1:") && !body.contains("wk-") && !body.contains("hop"),
+        "{body}"
+    );
 }
 
 #[tokio::test]
@@ -111,9 +117,10 @@ async fn response_streams_with_backpressure() {
     let count = Arc::clone(&produced);
     let events = get(move || async move {
         let chunk_rx = chunk_rx.lock().take().unwrap();
-        let live = stream::unfold(chunk_rx, |mut chunk_rx| async { Some((chunk_rx.recv().await?, chunk_rx)) }).map(Ok::<_, std::io::Error>);
-        let rest =
-            stream::iter((0..LARGE_BODY_BYTES / CHUNK_BYTES).map(test_chunk)).inspect(move |_| _ = count.fetch_add(1, Ordering::Relaxed));
+        let live = stream::unfold(chunk_rx, |mut chunk_rx| async { Some((chunk_rx.recv().await?, chunk_rx)) })
+            .map(Ok::<_, std::io::Error>);
+        let rest = stream::iter((0..LARGE_BODY_BYTES / CHUNK_BYTES).map(test_chunk))
+            .inspect(move |_| _ = count.fetch_add(1, Ordering::Relaxed));
         Body::from_stream(live.chain(rest.map(Ok)))
     });
     let serving_node = ServingNode::start(1002, routes().route("/events", events));
@@ -137,7 +144,8 @@ async fn response_streams_with_backpressure() {
 
 #[tokio::test]
 async fn response_may_precede_end_of_request_body() {
-    let serving_node = ServingNode::start(1002, routes().route("/refused", post(|| async { StatusCode::UNAUTHORIZED })));
+    let serving_node =
+        ServingNode::start(1002, routes().route("/refused", post(|| async { StatusCode::UNAUTHORIZED })));
     let follower = Follower::for_node(&serving_node);
     let (first, stalled) = (stream::iter([test_chunk(0)]), stream::pending());
     let response = follower.http.post(follower.url("/refused")).body(streamed_body(first.chain(stalled))).send();
@@ -183,7 +191,11 @@ async fn probes_report_whether_forwarding_works() {
     assert!(started.elapsed() < PROXY_TIMEOUT, "a load balancer waits: {:?}", started.elapsed());
     assert_eq!(follower.get("/healthz").await.0, 200, "this process lives");
     follower.follow(Some(&serving_node));
-    assert_eq!((follower.get("/health").await.0, follower.get("/readyz").await.0), (200, 503), "it has no gateway of its own");
+    assert_eq!(
+        (follower.get("/health").await.0, follower.get("/readyz").await.0),
+        (200, 503),
+        "it has no gateway of its own"
+    );
 }
 
 #[tokio::test]
@@ -215,7 +227,8 @@ async fn many_clients_share_limited_connections() {
         active.fetch_sub(1, Ordering::Relaxed);
         body
     };
-    let (serving_node, follower) = (ServingNode::start(1002, Router::new().route("/list", post(list))), Follower::start(Port::Clients));
+    let (serving_node, follower) =
+        (ServingNode::start(1002, Router::new().route("/list", post(list))), Follower::start(Port::Clients));
     follower.follow(Some(&serving_node));
     let responses = join_all((0..250).map(|_| follower.post("/list", "{}"))).await;
     assert!(responses.iter().all(|response| *response == (200, "{}".to_owned())), "{responses:?}");
@@ -224,8 +237,10 @@ async fn many_clients_share_limited_connections() {
 
 #[tokio::test]
 async fn refused_unfinished_upload_releases_its_connection() {
-    let (serving_node, follower) =
-        (ServingNode::start(1002, Router::new().route("/list", post(async || StatusCode::UNAUTHORIZED))), Follower::start(Port::Clients));
+    let (serving_node, follower) = (
+        ServingNode::start(1002, Router::new().route("/list", post(async || StatusCode::UNAUTHORIZED))),
+        Follower::start(Port::Clients),
+    );
     follower.follow(Some(&serving_node));
     let refused = async |_| {
         let mut client = TcpStream::connect(follower.address).await.unwrap();

@@ -423,7 +423,8 @@ SCENARIOS: dict[str, list[Step]] = {
             )
         ],
     ],
-    # semantics.md §9: commands wait for users who were away, those to a list of users too, until an answer is acknowledged.
+    # semantics.md §9: commands wait for users who were away, those to a list of users too, until an answer is
+    # acknowledged.
     "waiting": [
         group("waiting_g", ["waiting_u"]),
         message("waiting_g", 2, "one", "waiting_v", header={"sync_once": 1}),

@@ -1,8 +1,9 @@
 //! Histograms in which openraft counts batch sizes. This crate replaces the published crate of the same name.
 //!
-//! When the published crate creates its first histogram, it computes tables for sixteen scales. This takes 26 MB of memory, and 12 ms of each start
-//! of the cluster daemon (measured with 0.2.3). Nothing reads these counts, because openraft only shows them with its feature `runtime-stats`, which
-//! is off. So this crate has only the functions that openraft calls, and one bucket for each power of two.
+//! When the published crate creates its first histogram, it computes tables for sixteen scales. This takes 26 MB of
+//! memory, and 12 ms of each start of the cluster daemon (measured with 0.2.3). Nothing reads these counts, because
+//! openraft only shows them with its feature `runtime-stats`, which is off. So this crate has only the functions that
+//! openraft calls, and one bucket for each power of two.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,7 +11,8 @@ use std::marker::PhantomData;
 /// Counts of values, by the position of their highest bit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
-    /// Bucket 0 counts zeros. Bucket `n` counts values from `2^(n-1)` to below `2^n`. The list grows with the highest value, to at most 65 buckets.
+    /// Bucket 0 counts zeros. Bucket `n` counts values from `2^(n-1)` to below `2^n`. The list grows with the highest
+    /// value, to at most 65 buckets.
     counts: Vec<u64>,
     label: PhantomData<T>,
 }
@@ -44,7 +46,8 @@ impl<T> Histogram<T> {
         self.counts.iter().fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// Returns a percentile, as the lower bound of its bucket. 0: there are no values. `share`: the percentile in thousandths.
+    /// Returns a percentile, as the lower bound of its bucket. 0: there are no values. `share`: the percentile in
+    /// thousandths.
     fn per_mille(&self, share: u64) -> u64 {
         let wanted = (u128::from(self.total()) * u128::from(share)).div_ceil(1000).max(1);
         let mut seen = 0;
@@ -108,7 +111,8 @@ impl fmt::Display for PercentileStats {
         let Self { samples, p0_1, p1, p5, p10, p50, p90, p99, p99_9 } = self;
         write!(
             f,
-            "{samples} samples, 0.1 %: {p0_1}, 1 %: {p1}, 5 %: {p5}, 10 %: {p10}, 50 %: {p50}, 90 %: {p90}, 99 %: {p99}, 99.9 %: {p99_9}"
+            "{samples} samples, 0.1 %: {p0_1}, 1 %: {p1}, 5 %: {p5}, 10 %: {p10}, 50 %: {p50}, 90 %: {p90}, 99 %: \
+             {p99}, 99.9 %: {p99_9}"
         )
     }
 }

@@ -1,4 +1,5 @@
-//! Prepares a group whose state comes from a backup. Its log does not exist any more, and its other members do not belong to the new cluster.
+//! Prepares a group whose state comes from a backup. Its log does not exist any more, and its other members do not
+//! belong to the new cluster.
 
 use std::collections::BTreeSet;
 
@@ -29,7 +30,8 @@ impl RestoredGroup {
         let sole_member = Membership::new_with_defaults(vec![BTreeSet::from([node])], [node]);
         let applied_record = applied_encode(Some(&applied), &StoredMembership::new(*members.log_id(), sole_member));
         let mut log_write = LogWrite::new(group, Durability::Synced);
-        // Start with the term of the restored state. A lower term would make new entries count as older than the restored ones.
+        // Start with the term of the restored state. A lower term would make new entries count as older than the
+        // restored ones.
         log_write.meta.push((MetaTag::Vote, vote_encode(&Vote::new(applied.leader_id.term, node))));
         log_write.meta.push((MetaTag::Purged, log_id_encode(&applied)));
         Some(Self { applied_record, applied_index: applied.index, log_write })
@@ -45,16 +47,25 @@ mod tests {
     #[test]
     fn restore_shrinks_membership_to_one_node() {
         let three_voters = Membership::new_with_defaults(vec![BTreeSet::from([1, 2, 3])], [1, 2, 3]);
-        let applied_record = applied_encode(Some(&log_id(5, 70)), &StoredMembership::new(Some(log_id(2, 3)), three_voters));
+        let applied_record =
+            applied_encode(Some(&log_id(5, 70)), &StoredMembership::new(Some(log_id(2, 3)), three_voters));
         let restored = RestoredGroup::from_backup(GroupId(4), applied_record, NodeId(9)).expect("a record");
         let (applied, members) = applied_decode(restored.applied_record.clone()).expect("a record");
         assert_eq!((applied, restored.applied_index), (Some(log_id(5, 70)), 70));
         assert!(is_sole_member(members.membership(), NodeId(9)));
-        let meta =
-            |tag| restored.log_write.meta.iter().find(|(row_tag, _)| *row_tag == tag).map(|(_, value)| value.clone()).expect("a value");
+        let meta = |tag| {
+            restored
+                .log_write
+                .meta
+                .iter()
+                .find(|(row_tag, _)| *row_tag == tag)
+                .map(|(_, value)| value.clone())
+                .expect("a value")
+        };
         assert_eq!(log_id_decode(meta(MetaTag::Purged)), Some(log_id(5, 70)));
         assert_eq!(vote_decode(meta(MetaTag::Vote)), Some(Vote::new(5, 9)));
-        let restored_twice = RestoredGroup::from_backup(GroupId(4), restored.applied_record.clone(), NodeId(9)).expect("a record");
+        let restored_twice =
+            RestoredGroup::from_backup(GroupId(4), restored.applied_record.clone(), NodeId(9)).expect("a record");
         assert_eq!(restored_twice.applied_record, restored.applied_record, "it can be done twice");
         assert!(RestoredGroup::from_backup(GroupId(4), Bytes::from_static(b"x"), NodeId(9)).is_none());
     }

@@ -37,7 +37,11 @@ fn encodes_the_golden_records() {
 
 #[test]
 fn records_round_trip() {
-    for payload in [EntryPayload::Blank, EntryPayload::Normal(Command(Bytes::from_static(b"hi"))), EntryPayload::Membership(membership())] {
+    for payload in [
+        EntryPayload::Blank,
+        EntryPayload::Normal(Command(Bytes::from_static(b"hi"))),
+        EntryPayload::Membership(membership()),
+    ] {
         let entry = entry(payload);
         assert_eq!(entry_decode(7, entry_encode(&entry)), Some(entry));
     }
@@ -52,7 +56,8 @@ proptest! {
     #[test]
     fn rejects_malformed_records(bytes in proptest::collection::vec(any::<u8>(), 0..64), truncate_at in 0_usize..64) {
         let bytes = Bytes::from(bytes);
-        drop((entry_decode(0, bytes.clone()), vote_decode(bytes.clone()), log_id_decode(bytes.clone()), applied_decode(bytes)));
+        drop((entry_decode(0, bytes.clone()), vote_decode(bytes.clone()), log_id_decode(bytes.clone()),
+            applied_decode(bytes)));
         for (name, record) in sample_records() {
             let truncated = record.slice(..truncate_at.min(record.len() - 1));
             let is_accepted = match name {

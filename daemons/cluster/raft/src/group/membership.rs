@@ -18,30 +18,48 @@ impl Group {
     /// Adds a node that does not vote. It gets the log in the background.
     pub async fn add_learner(&self, node: NodeId) -> Result<(), GroupError> {
         self.enable_ticks();
-        self.inner.raft.add_learner(to_raw_node_id(node), (), false).await.map(drop).map_err(|error| self.map_membership_error(&error))
+        self.inner
+            .raft
+            .add_learner(to_raw_node_id(node), (), false)
+            .await
+            .map(drop)
+            .map_err(|error| self.map_membership_error(&error))
     }
 
-    /// Sets the voters. Each must already be a voter or a learner. Previous voters that are not in the list leave the group.
+    /// Sets the voters. Each must already be a voter or a learner. Previous voters that are not in the list leave the
+    /// group.
     pub async fn change_voters(&self, voters: &[NodeId]) -> Result<(), GroupError> {
         self.enable_ticks();
         let voters: BTreeSet<u64> = voters.iter().map(|node| to_raw_node_id(*node)).collect();
-        self.inner.raft.change_membership(voters, false).await.map(drop).map_err(|error| self.map_membership_error(&error))
+        self.inner
+            .raft
+            .change_membership(voters, false)
+            .await
+            .map(drop)
+            .map_err(|error| self.map_membership_error(&error))
     }
 
     /// Removes a node that does not vote.
     pub async fn remove_learner(&self, node: NodeId) -> Result<(), GroupError> {
         let change = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([to_raw_node_id(node)]));
-        self.inner.raft.change_membership(change, false).await.map(drop).map_err(|error| self.map_membership_error(&error))
+        self.inner
+            .raft
+            .change_membership(change, false)
+            .await
+            .map(drop)
+            .map_err(|error| self.map_membership_error(&error))
     }
 
-    /// Whether this node may vote for a new leader. After a restart it must wait for one lease, because an earlier process may have promised a leader
-    /// not to vote for others.
+    /// Whether this node may vote for a new leader. After a restart it must wait for one lease, because an earlier
+    /// process may have promised a leader not to vote for others.
     pub(crate) fn can_vote(&self) -> bool {
-        self.inner.restarted_at.is_none_or(|restarted_at| restarted_at.elapsed() >= self.inner.options.election_timeout_max)
+        self.inner
+            .restarted_at
+            .is_none_or(|restarted_at| restarted_at.elapsed() >= self.inner.options.election_timeout_max)
     }
 
-    /// Whether a candidate is the leader that this node follows. Then that leader has restarted. This node may vote for it at once, because
-    /// it has only promised not to vote for others.
+    /// Whether a candidate is the leader that this node follows. Then that leader has restarted. This node may vote for
+    /// it at once, because it has only promised not to vote for others.
     pub(crate) fn is_current_leader(&self, candidate: u64) -> bool {
         self.leader().map(to_raw_node_id) == Some(candidate)
     }
@@ -52,8 +70,8 @@ impl Group {
         VoteResponse::new(vote, last_log_id, request.last_log_id >= last_log_id && request.vote >= vote)
     }
 
-    /// Whether this node may vote for a candidate whose log ends with `last_log_id`. It must not if it has lost confirmed entries that the
-    /// candidate lacks too, or if its own entries differ from those of the other nodes.
+    /// Whether this node may vote for a candidate whose log ends with `last_log_id`. It must not if it has lost
+    /// confirmed entries that the candidate lacks too, or if its own entries differ from those of the other nodes.
     pub(crate) fn can_vote_for(&self, last_log_id: Option<&LogId>) -> bool {
         self.inner.log.is_sufficient_log(last_log_id) && !self.has_diverged()
     }
@@ -88,7 +106,8 @@ impl Group {
         Ok(elapsed.or_else(|| self.inner.restarted_at.map(|restarted_at| restarted_at.elapsed())).unwrap_or_default())
     }
 
-    /// Starts an election now. This has no effect while the other nodes hear from a leader, or if they have more entries.
+    /// Starts an election now. This has no effect while the other nodes hear from a leader, or if they have more
+    /// entries.
     ///
     /// # Errors
     /// [`GroupError::Fatal`].
@@ -106,7 +125,8 @@ impl Group {
         self.inner.progress.applied.lock().log_id.is_some_and(|id| id.leader_id.term == term)
     }
 
-    /// Transfers the leadership to `node`, which becomes the leader as soon as its log is complete. Returns before that.
+    /// Transfers the leadership to `node`, which becomes the leader as soon as its log is complete. Returns before
+    /// that.
     ///
     /// # Errors
     /// [`GroupError::NotLeader`], [`GroupError::Fatal`].

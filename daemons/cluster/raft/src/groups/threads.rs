@@ -1,4 +1,5 @@
-//! Threads for groups. The raft tasks, the state machine and the queue of a group all stay on one thread, so that they never wait for another one.
+//! Threads for groups. The raft tasks, the state machine and the queue of a group all stay on one thread, so that they
+//! never wait for another one.
 
 use std::io;
 use std::thread::JoinHandle;
@@ -30,14 +31,16 @@ impl GroupThreads {
         for n in 0..if count > 1 { count } else { 0 } {
             let runtime = Builder::new_current_thread().enable_time().build()?;
             let (handle, (stop_tx, stop_rx)) = (runtime.handle().clone(), oneshot::channel());
-            let thread = std::thread::Builder::new().name(format!("wk-group-{n}")).spawn(move || drop(runtime.block_on(stop_rx)))?;
+            let thread = std::thread::Builder::new()
+                .name(format!("wk-group-{n}"))
+                .spawn(move || drop(runtime.block_on(stop_rx)))?;
             threads.push(GroupThread { runtime: handle, stop_tx, thread });
         }
         Ok(Self { threads })
     }
 
-    /// Thread of a group. `None`: the group runs on the thread that opens it. Slot groups have odd numbers and channel groups even ones, so
-    /// the number is halved to spread both kinds over all threads.
+    /// Thread of a group. `None`: the group runs on the thread that opens it. Slot groups have odd numbers and channel
+    /// groups even ones, so the number is halved to spread both kinds over all threads.
     pub(crate) fn runtime_for(&self, group: GroupId) -> Option<&Handle> {
         let pair_index = usize::try_from(group.0 / 2).unwrap_or(0);
         self.threads.get(pair_index.checked_rem(self.threads.len())?).map(|thread| &thread.runtime)
@@ -66,7 +69,8 @@ impl Drop for GroupThreads {
 pub struct ThreadProbe(Vec<Handle>);
 
 impl ThreadProbe {
-    /// Returns when each thread has answered. Never returns if one hangs. Returns at once if groups have no threads of their own.
+    /// Returns when each thread has answered. Never returns if one hangs. Returns at once if groups have no threads of
+    /// their own.
     ///
     /// # Cancel safety
     /// Safe.

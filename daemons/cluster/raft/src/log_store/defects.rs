@@ -1,4 +1,5 @@
-//! Records what is wrong with this node's replica of a group. The record is in the log database, so that it survives a restart.
+//! Records what is wrong with this node's replica of a group. The record is in the log database, so that it survives a
+//! restart.
 
 use std::io;
 
@@ -12,8 +13,8 @@ use crate::types::LogId;
 /// Known defects of a replica. The default value means that there are none.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct ReplicaDefects {
-    /// Last entry that this node had confirmed. Set only if it has lost entries at the end of its log. Until it has them again, it votes only for
-    /// candidates that have them.
+    /// Last entry that this node had confirmed. Set only if it has lost entries at the end of its log. Until it has
+    /// them again, it votes only for candidates that have them.
     pub(crate) required_log_id: Option<LogId>,
     /// The state has entries that the other nodes do not have. The next start removes the whole state.
     pub(crate) is_abandoned: bool,
@@ -21,8 +22,8 @@ pub(crate) struct ReplicaDefects {
     pub(crate) diverged_at_ms: i64,
 }
 
-/// Value of [`ReplicaDefects::required_log_id`] if the last confirmed entry is unknown. This node then votes for nobody until a leader has reported which entries are
-/// committed.
+/// Value of [`ReplicaDefects::required_log_id`] if the last confirmed entry is unknown. This node then votes for nobody
+/// until a leader has reported which entries are committed.
 pub(crate) fn unknown_log_id() -> LogId {
     codec::log_id(u64::MAX, u64::MAX)
 }
@@ -38,8 +39,11 @@ pub(super) fn encode(defects: &ReplicaDefects) -> Bytes {
 pub(super) fn decode(value: Bytes) -> Option<ReplicaDefects> {
     let mut reader = Reader::new(value);
     reader.check_version()?;
-    let defects =
-        ReplicaDefects { required_log_id: reader.log_id()?, is_abandoned: reader.flag()?, diverged_at_ms: reader.u64()?.cast_signed() };
+    let defects = ReplicaDefects {
+        required_log_id: reader.log_id()?,
+        is_abandoned: reader.flag()?,
+        diverged_at_ms: reader.u64()?.cast_signed(),
+    };
     reader.finish(defects)
 }
 
@@ -85,7 +89,8 @@ impl GroupLog {
         }
     }
 
-    /// Updates the record of lost entries when a leader has committed entries up to `committed`. It is removed if this node has all entries again.
+    /// Updates the record of lost entries when a leader has committed entries up to `committed`. It is removed if this
+    /// node has all entries again.
     pub(crate) async fn update_lost_entries(&self, committed: Option<LogId>) -> io::Result<()> {
         let defects = self.defects();
         let Some(required) = defects.required_log_id else { return Ok(()) };
@@ -103,10 +108,20 @@ impl GroupLog {
     pub(crate) async fn clear(&self, defects: ReplicaDefects) -> io::Result<()> {
         let mut write = LogWrite::new(self.shared.group, Durability::Synced);
         write.remove = Some(0..u64::MAX);
-        write.meta = vec![(MetaTag::Purged, Bytes::new()), (MetaTag::Committed, Bytes::new()), (MetaTag::Defects, encode(&defects))];
+        write.meta = vec![
+            (MetaTag::Purged, Bytes::new()),
+            (MetaTag::Committed, Bytes::new()),
+            (MetaTag::Defects, encode(&defects)),
+        ];
         {
             let mut state = self.shared.state.lock();
-            *state = State { vote: state.vote, defects, generation: state.generation + 1, sizes: SizeIndex::default(), ..State::default() };
+            *state = State {
+                vote: state.vote,
+                defects,
+                generation: state.generation + 1,
+                sizes: SizeIndex::default(),
+                ..State::default()
+            };
         }
         self.write_synced(write).await
     }
@@ -120,7 +135,11 @@ mod tests {
     fn defects_round_trip() {
         for defects in [
             ReplicaDefects::default(),
-            ReplicaDefects { required_log_id: Some(codec::log_id(3, 9)), is_abandoned: true, diverged_at_ms: 1_700_000_000_000 },
+            ReplicaDefects {
+                required_log_id: Some(codec::log_id(3, 9)),
+                is_abandoned: true,
+                diverged_at_ms: 1_700_000_000_000,
+            },
         ] {
             assert_eq!(decode(encode(&defects)), Some(defects));
         }

@@ -14,8 +14,8 @@ pub(super) struct SizeIndex {
 }
 
 impl SizeIndex {
-    /// Records the size of a new entry. When the log is opened, a single call records all existing entries, with the index of the first
-    /// one.
+    /// Records the size of a new entry. When the log is opened, a single call records all existing entries, with the
+    /// index of the first one.
     pub(super) fn add(&mut self, index: u64, bytes: u64) {
         if self.samples.back().is_none_or(|(_, offset)| self.written_bytes - offset >= SAMPLE_STEP_BYTES) {
             self.samples.push_back((index, self.written_bytes));
@@ -47,7 +47,10 @@ mod tests {
         let mut sizes = SizeIndex::default();
         assert_eq!(sizes.bytes_since(7), 0);
         (10..30).for_each(|index| sizes.add(index, SAMPLE_STEP_BYTES / 2));
-        assert_eq!([0, 10, 11, 12, 29, 99].map(|index| sizes.bytes_since(index) * 2 / SAMPLE_STEP_BYTES), [20, 20, 20, 18, 2, 2]);
+        assert_eq!(
+            [0, 10, 11, 12, 29, 99].map(|index| sizes.bytes_since(index) * 2 / SAMPLE_STEP_BYTES),
+            [20, 20, 20, 18, 2, 2]
+        );
         sizes.purge(19);
         assert_eq!((sizes.samples.len(), sizes.bytes_since(20) * 2 / SAMPLE_STEP_BYTES), (5, 10));
     }

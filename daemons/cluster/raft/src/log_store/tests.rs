@@ -236,7 +236,10 @@ async fn check_against_model(backend: Arc<dyn LogBackend>, steps: Vec<Step>) {
         assert_eq!(found, expected);
         let middle = model.start() + (model.end() - model.start()) / 2;
         let part = log.limited_get_log_entries(middle, middle + 3).await.unwrap();
-        assert_eq!(part, expected.iter().filter(|e| (middle..middle + 3).contains(&e.log_id.index)).cloned().collect::<Vec<_>>());
+        assert_eq!(
+            part,
+            expected.iter().filter(|e| (middle..middle + 3).contains(&e.log_id.index)).cloned().collect::<Vec<_>>()
+        );
     }
 }
 
@@ -260,7 +263,8 @@ proptest! {
 
     /// After a crash at any point, every acknowledged entry exists, and the log has no gaps.
     #[test]
-    fn crash_keeps_acknowledged_entries(counts in proptest::collection::vec(1_u8..20, 1..10), unsynced_kept in 0_usize..4) {
+    fn crash_keeps_acknowledged_entries(counts in proptest::collection::vec(1_u8..20, 1..10),
+        unsynced_kept in 0_usize..4) {
         block_on(async {
             let memory = MemoryLog::default();
             let backend: Arc<dyn LogBackend> = Arc::new(memory.clone());

@@ -24,7 +24,8 @@ fn reencode(name: &str, frame: Bytes) -> Option<Bytes> {
 fn frames_of_earlier_release_round_trip() {
     for line in GOLDEN_FRAMES.lines() {
         let (name, hex) = line.split_once(' ').unwrap();
-        let bytes: Bytes = (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2).unwrap(), 16).unwrap()).collect();
+        let bytes: Bytes =
+            (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(hex.get(at..at + 2).unwrap(), 16).unwrap()).collect();
         assert_eq!(reencode(name, bytes.clone()), Some(bytes), "{line}");
     }
 }

@@ -8,7 +8,9 @@ use wk_testkit::crash_copy::copy_as_if_killed;
 use wk_types::NodeId;
 
 use crate::loopback::Loopback;
-use crate::state_machine::{Node, RowPerCommandMachine, applied_commands, block_on, deduped_commands, transfer_leadership};
+use crate::state_machine::{
+    Node, RowPerCommandMachine, applied_commands, block_on, deduped_commands, transfer_leadership,
+};
 
 const GROUP: GroupId = GroupId(1);
 const TIMEOUT: Duration = Duration::from_secs(180);
@@ -23,8 +25,8 @@ struct Cluster {
 fn options() -> RaftOptions {
     RaftOptions {
         heartbeat_interval: Duration::from_millis(50),
-        // The timeouts are longer than the pauses of a busy machine. An accidental change of leader would leave commands with an unknown
-        // outcome.
+        // The timeouts are longer than the pauses of a busy machine. An accidental change of leader would leave
+        // commands with an unknown outcome.
         election_timeout_min: Duration::from_millis(1_500),
         election_timeout_max: Duration::from_millis(3_000),
         purge_step_entries: 16,
@@ -55,7 +57,8 @@ async fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Proposes a command on the nodes in `alive` until one accepts it. Returns the index of that node, which is the leader.
+/// Proposes a command on the nodes in `alive` until one accepts it. Returns the index of that node, which is the
+/// leader.
 async fn propose_on_any(cluster: &Cluster, alive: &[usize], command: &'static [u8]) -> usize {
     let start = Instant::now();
     loop {
@@ -76,12 +79,16 @@ fn three_nodes_elect_replicate_and_survive_leader_loss() {
         let members = [NodeId(1), NodeId(2), NodeId(3)];
         cluster.groups[0].initialize(&members).await.unwrap();
         let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
-        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])).await;
+        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"]))
+            .await;
         cluster.groups[leader].read_barrier().await.unwrap();
         wait_until("the leader hears of both copies", || {
             let status = cluster.groups[leader].status();
             status.followers.len() == 2
-                && status.followers.iter().all(|replica| replica.matched_index == status.last_index && replica.since_last_ack.is_some())
+                && status
+                    .followers
+                    .iter()
+                    .all(|replica| replica.matched_index == status.last_index && replica.since_last_ack.is_some())
         })
         .await;
         let follower = (leader + 1) % 3;
@@ -97,7 +104,8 @@ fn three_nodes_elect_replicate_and_survive_leader_loss() {
         let new_leader = propose_on_any(&cluster, &alive, b"two").await;
         assert_ne!(new_leader, leader);
         for index in &alive {
-            wait_until("second command", || deduped_commands(&cluster.nodes[*index].data, GROUP) == ["one", "two"]).await;
+            wait_until("second command", || deduped_commands(&cluster.nodes[*index].data, GROUP) == ["one", "two"])
+                .await;
         }
 
         // The old leader comes back and catches up.
@@ -120,7 +128,8 @@ fn leadership_transfers_on_request() {
         let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
         let target = (leader + 1) % 3;
         let target_node = cluster.nodes[target].groups.node();
-        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])).await;
+        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"]))
+            .await;
         transfer_leadership(&cluster.groups.iter().collect::<Vec<_>>(), target, target_node).await;
         assert_eq!(propose_on_any(&cluster, &[target], b"two").await, target);
         for node in cluster.nodes {
@@ -144,12 +153,17 @@ fn one_node_grows_to_three_and_late_nodes_get_a_snapshot() {
         first.add_learner(NodeId(2)).await.unwrap();
         first.add_learner(NodeId(3)).await.unwrap();
         first.change_voters(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
-        wait_until("catch-up", || cluster.nodes.iter().all(|node| applied_commands(&node.data, GROUP).len() == 51)).await;
+        wait_until("catch-up", || cluster.nodes.iter().all(|node| applied_commands(&node.data, GROUP).len() == 51))
+            .await;
         // The log before the snapshot was purged, so after a crash now the rows must still exist.
         wait_until("installed snapshot", || cluster.groups[1].status().flushed.is_some()).await;
         let crashed = copy_as_if_killed(&cluster.dirs[1].path().join("data")).unwrap();
         let recovered = DataDb::open(crashed.path(), &Options::default()).unwrap();
-        assert!(applied_commands(&recovered, GROUP).len() >= 50, "{} rows survive", applied_commands(&recovered, GROUP).len());
+        assert!(
+            applied_commands(&recovered, GROUP).len() >= 50,
+            "{} rows survive",
+            applied_commands(&recovered, GROUP).len()
+        );
         // A majority without the first node continues.
         cluster.network.detach(NodeId(1));
         first.shutdown().await;
@@ -160,8 +174,8 @@ fn one_node_grows_to_three_and_late_nodes_get_a_snapshot() {
     });
 }
 
-/// Followers promise their leader not to vote for others during its lease, and the leader relies on this when it answers reads. A restarted
-/// follower has forgotten whether it made this promise, so it must not vote for one lease.
+/// Followers promise their leader not to vote for others during its lease, and the leader relies on this when it
+/// answers reads. A restarted follower has forgotten whether it made this promise, so it must not vote for one lease.
 #[test]
 fn restarted_voters_do_not_vote_for_one_lease() {
     block_on(async {
@@ -175,24 +189,31 @@ fn restarted_voters_do_not_vote_for_one_lease() {
         for index in &others {
             let node = &cluster.nodes[*index];
             node.close_group(GROUP).await;
-            cluster.groups[*index] = node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
+            cluster.groups[*index] =
+                node.groups.open(GROUP, RowPerCommandMachine::boxed(&node.data, GROUP)).await.unwrap();
         }
         propose_on_any(&cluster, &others, b"two").await;
-        assert!(restarted.elapsed() >= options().election_timeout_max, "a second leader after {:?}", restarted.elapsed());
+        assert!(
+            restarted.elapsed() >= options().election_timeout_max,
+            "a second leader after {:?}",
+            restarted.elapsed()
+        );
         for node in cluster.nodes {
             node.close().await;
         }
     });
 }
 
-/// Followers of a silent leader wait before they vote for another one. If this leader has restarted, it may ask them for votes at once.
+/// Followers of a silent leader wait before they vote for another one. If this leader has restarted, it may ask them
+/// for votes at once.
 #[test]
 fn restarted_leader_is_reelected_immediately() {
     block_on(async {
         let mut cluster = cluster(3).await;
         cluster.groups[0].initialize(&[NodeId(1), NodeId(2), NodeId(3)]).await.unwrap();
         let leader = propose_on_any(&cluster, &[0, 1, 2], b"one").await;
-        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"])).await;
+        wait_until("replication", || cluster.nodes.iter().all(|node| deduped_commands(&node.data, GROUP) == ["one"]))
+            .await;
         cluster.groups.iter().for_each(|group| group.set_auto_election(false));
         cluster.groups[leader].shutdown().await;
         let node = &cluster.nodes[leader];

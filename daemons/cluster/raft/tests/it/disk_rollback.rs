@@ -55,7 +55,9 @@ impl Harness {
         let filter_on = Arc::clone(&heartbeats_only);
         let network = Loopback::interceptor(move |_, frames| {
             let filter_on = Arc::clone(&filter_on);
-            Box::pin(frames.take_while(move |frame| ready(frame.len() < HEARTBEAT_BYTES_MAX || !filter_on.load(Ordering::Relaxed))))
+            Box::pin(frames.take_while(move |frame| {
+                ready(frame.len() < HEARTBEAT_BYTES_MAX || !filter_on.load(Ordering::Relaxed))
+            }))
         });
         let mut harness = Self { network, heartbeats_only, running: BTreeMap::new(), acknowledged: Vec::new() };
         for node_id in NODE_IDS {
@@ -63,7 +65,9 @@ impl Harness {
         }
         harness.running[&1].group.initialize(&NODE_IDS.map(NodeId)).await.unwrap();
         harness.write(10).await;
-        harness.wait_until("three copies", |harness| NODE_IDS.iter().all(|node_id| harness.is_caught_up(*node_id))).await;
+        harness
+            .wait_until("three copies", |harness| NODE_IDS.iter().all(|node_id| harness.is_caught_up(*node_id)))
+            .await;
         harness
     }
 
@@ -126,8 +130,8 @@ impl Harness {
         self.running[&node_id].group.is_replica_intact()
     }
 
-    /// Flushes until the beginning of the log is purged. This takes several attempts, because a node that was just switched off still
-    /// counts as reachable for a while, and its entries are kept.
+    /// Flushes until the beginning of the log is purged. This takes several attempts, because a node that was just
+    /// switched off still counts as reachable for a while, and its entries are kept.
     async fn purge(&self, node_id: u16) {
         let (Host { node, group, .. }, started) = (&self.running[&node_id], Instant::now());
         while group.status().purged.is_none() {
@@ -159,7 +163,8 @@ fn rolled_back_follower_catches_up_repeatedly() {
         let [leader, other, rolled_back] = harness.leader_and_followers().await;
         for purged in [false, true] {
             let old_disk = copy_as_if_killed(harness.disk(rolled_back)).unwrap();
-            // With `other` switched off, the leader needs `rolled_back` to confirm everything that is stored from now on.
+            // With `other` switched off, the leader needs `rolled_back` to confirm everything that is stored from now
+            // on.
             let other_disk = harness.stop(other).await;
             harness.write(40).await;
             if purged {
@@ -186,7 +191,8 @@ fn rolled_back_follower_refuses_vote_to_lagging_candidate() {
     block_on(async {
         let mut harness = Harness::new().await;
         let [leader, other, rolled_back] = harness.leader_and_followers().await;
-        let (old_disk, lagging_disk) = (copy_as_if_killed(harness.disk(rolled_back)).unwrap(), harness.stop(other).await);
+        let (old_disk, lagging_disk) =
+            (copy_as_if_killed(harness.disk(rolled_back)).unwrap(), harness.stop(other).await);
         harness.write(40).await;
         drop(harness.stop(rolled_back).await);
         harness.heartbeats_only.store(true, Ordering::Relaxed);
@@ -262,7 +268,9 @@ fn diverged_node_is_reset_from_a_snapshot() {
         }
 
         harness.start(leader, leader_disk).await;
-        harness.wait_until("the difference is found", |harness| harness.running[&leader].node.groups.any_diverged()).await;
+        harness
+            .wait_until("the difference is found", |harness| harness.running[&leader].node.groups.any_diverged())
+            .await;
         assert!(!harness.is_intact(leader));
         harness.running[&leader].node.groups.abandon_diverged(77).await.unwrap();
         let leader_disk = harness.stop(leader).await;
@@ -295,7 +303,11 @@ fn node_without_log_is_not_intact_until_leader_repairs_it() {
         assert!(!harness.is_intact(rolled_back), "nobody knows yet how much it had confirmed");
         harness.heartbeats_only.store(false, Ordering::Relaxed);
         harness.write(10).await;
-        harness.wait_until("everything without a log", |harness| harness.is_caught_up(rolled_back) && harness.is_intact(rolled_back)).await;
+        harness
+            .wait_until("everything without a log", |harness| {
+                harness.is_caught_up(rolled_back) && harness.is_intact(rolled_back)
+            })
+            .await;
         harness.start(other, other_disk).await;
         harness.wait_until("three copies", |harness| harness.is_caught_up(other)).await;
         harness.close().await;

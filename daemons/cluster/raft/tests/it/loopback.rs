@@ -75,7 +75,12 @@ impl Network for Loopback {
         }
     }
 
-    fn send_snapshot(&self, target: NodeId, group: GroupId, frames: Frames) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
+    fn send_snapshot(
+        &self,
+        target: NodeId,
+        group: GroupId,
+        frames: Frames,
+    ) -> BoxFuture<'static, Result<Bytes, NetworkError>> {
         let node = self.find(target);
         Box::pin(async move { node.ok_or(NetworkError::Unreachable)?.serve_snapshot(group, frames).await })
     }

@@ -59,7 +59,8 @@ fn proposals_complete_in_order_up_to_in_flight_limit() {
         let outcomes = Arc::new(Mutex::new(Vec::new()));
         let batch = (0..150_u32).map(|number| {
             let outcomes = Arc::clone(&outcomes);
-            let done: ProposeCallback = Box::new(move |outcome| outcomes.lock().push((number, outcome.map(|done| done.response))));
+            let done: ProposeCallback =
+                Box::new(move |outcome| outcomes.lock().push((number, outcome.map(|done| done.response))));
             (Bytes::copy_from_slice(&number.to_be_bytes()), done)
         });
         let (syncs, batch) = (node.writer.stats().syncs, batch.collect::<Vec<_>>());
@@ -75,8 +76,10 @@ fn proposals_complete_in_order_up_to_in_flight_limit() {
             tokio::task::yield_now().await;
         }
         let outcomes = outcomes.lock().clone();
-        let refused: Vec<u32> = outcomes.iter().filter(|(_, outcome)| outcome.is_err()).map(|(number, _)| *number).collect();
-        let applied: Vec<u32> = outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(number, _)| *number).collect();
+        let refused: Vec<u32> =
+            outcomes.iter().filter(|(_, outcome)| outcome.is_err()).map(|(number, _)| *number).collect();
+        let applied: Vec<u32> =
+            outcomes.iter().filter(|(_, outcome)| outcome.is_ok()).map(|(number, _)| *number).collect();
         assert_eq!(refused, (100..150).collect::<Vec<_>>(), "refused above the bound, the ones before are kept");
         assert_eq!(applied, (0..100).collect::<Vec<_>>());
         let syncs_used = node.writer.stats().syncs - syncs;
@@ -116,7 +119,8 @@ fn purges_only_flushed_entries_and_restarts_from_there() {
         let group = node.groups.open(id, RowPerCommandMachine::boxed(&node.data, id)).await.unwrap();
         assert_eq!(applied_commands(&node.data, id).len(), 201);
         group.propose(Bytes::from_static(b"more")).await.unwrap();
-        // Close the group and open it again in the same process. Nothing was flushed since, so the log must still exist.
+        // Close the group and open it again in the same process. Nothing was flushed since, so the log must still
+        // exist.
         let applied = group.status().applied;
         node.groups.close(id).await;
         let group = node.groups.open(id, RowPerCommandMachine::boxed(&node.data, id)).await.unwrap();

@@ -4,9 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use wk_raft::{ApplyContext, Entry, Group, GroupId, Groups, MachineError, Network, NoNetwork, RaftOptions, StateMachine};
+use wk_raft::{
+    ApplyContext, Entry, Group, GroupId, Groups, MachineError, Network, NoNetwork, RaftOptions, StateMachine,
+};
 use wk_store::keys::{self, SysKind};
-use wk_store::{Batch, Cf, DataDb, Direction, Durability, GroupRows, LogItem, LogWrite, LogWriter, Options, RaftDb, WriterOptions};
+use wk_store::{
+    Batch, Cf, DataDb, Direction, Durability, GroupRows, LogItem, LogWrite, LogWriter, Options, RaftDb, WriterOptions,
+};
 use wk_types::NodeId;
 
 pub(crate) struct RowPerCommandMachine {
@@ -64,7 +68,8 @@ pub(crate) fn deduped_commands(db: &DataDb, group: GroupId) -> Vec<Bytes> {
     deduped_commands
 }
 
-/// Makes `group[target]` the leader. Repeats the request until it leads, because a request may be lost, or the leader may change meanwhile.
+/// Makes `group[target]` the leader. Repeats the request until it leads, because a request may be lost, or the leader
+/// may change meanwhile.
 pub(crate) async fn transfer_leadership(replicas: &[&Group], target: usize, node: NodeId) {
     let started = Instant::now();
     while !replicas[target].is_leader() {
@@ -114,13 +119,17 @@ impl Node {
         self.groups.flush_and_purge(|| async { self.data.flush() }).await.unwrap();
     }
 
-    /// Closes a group, so that it can be opened again in this process. A group may apply entries that are still queued in the log writer, so this
-    /// waits for the queue. After a real restart that is not needed, because the applied position is then read from disk.
+    /// Closes a group, so that it can be opened again in this process. A group may apply entries that are still queued
+    /// in the log writer, so this waits for the queue. After a real restart that is not needed, because the applied
+    /// position is then read from disk.
     pub(crate) async fn close_group(&self, group: GroupId) {
         self.groups.close(group).await;
         let (done, synced) = tokio::sync::oneshot::channel();
         let done = Box::new(move |result| drop(done.send(result)));
-        self.writer.submit(LogItem { write: LogWrite::new(group, Durability::Synced), done: Some(done) }).await.unwrap();
+        self.writer
+            .submit(LogItem { write: LogWrite::new(group, Durability::Synced), done: Some(done) })
+            .await
+            .unwrap();
         synced.await.unwrap().unwrap();
     }
 

@@ -25,7 +25,8 @@ fn unreachable_peer_is_retried_with_backoff() {
         });
         let options = RaftOptions::default();
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let nodes = [1, 2].map(|node| Node::open(dirs[usize::from(node) - 1].path(), node, Arc::new(network.clone()), &options));
+        let nodes = [1, 2]
+            .map(|node| Node::open(dirs[usize::from(node) - 1].path(), node, Arc::new(network.clone()), &options));
         let mut groups = Vec::new();
         for node in &nodes {
             network.attach(node.groups.node(), node.groups.clone());
@@ -33,7 +34,9 @@ fn unreachable_peer_is_retried_with_backoff() {
         }
         groups[0].initialize(&[NodeId(1), NodeId(2), UNREACHABLE]).await.unwrap();
         let start = Instant::now();
-        while groups[0].propose(Bytes::from_static(b"one")).await.is_err() && groups[1].propose(Bytes::from_static(b"one")).await.is_err() {
+        while groups[0].propose(Bytes::from_static(b"one")).await.is_err()
+            && groups[1].propose(Bytes::from_static(b"one")).await.is_err()
+        {
             assert!(start.elapsed() < wk_testkit::TEST_TIMEOUT, "no node accepted a command");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }

@@ -28,7 +28,11 @@ fn write_log(db: &DataDb, ids: &[i64]) -> ChannelRow {
         };
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes);
-        batch.put(Cf::Msg, keys::msg(Bucket::for_key("g"), ChannelNumber(channel_number), seq), encode_row(seq.cast_signed(), &bytes));
+        batch.put(
+            Cf::Msg,
+            keys::msg(Bucket::for_key("g"), ChannelNumber(channel_number), seq),
+            encode_row(seq.cast_signed(), &bytes),
+        );
     }
     db.write(&batch).unwrap();
     let last_message_id = ids.last().map_or(0, |id| id.abs());
@@ -42,7 +46,8 @@ fn with_log(ids: &[i64], test: impl FnOnce(MessageLog<'_>)) {
     test(MessageLog { db: &db, bucket: Bucket::for_key("g"), row });
 }
 
-/// Checks that `ids` are found at the sequence numbers `expected`, both in one request and in a separate request for each id.
+/// Checks that `ids` are found at the sequence numbers `expected`, both in one request and in a separate request for
+/// each id.
 fn assert_found(log: &MessageLog<'_>, ids: &[i64], expected: &[Option<u64>]) {
     let all = log.find_by_ids(ids, LOOKUP_ROWS_MAX).unwrap();
     assert_eq!(ids.iter().map(|id| all.found.get(id).copied()).collect::<Vec<_>>(), expected, "all at once");
@@ -63,7 +68,8 @@ fn lookup_ignores_skew_between_ids_and_timestamps() {
             &[ids[0], ids[699], ids[700], ids[1_999], 7, ids[700] - 1],
             &[Some(1), Some(700), Some(701), Some(2_000), None, None],
         );
-        let in_ranges = log.find_in_ranges(vec![ids[800]..=ids[801], ids[5] - 1..=ids[5] + 1], LOOKUP_ROWS_MAX).unwrap();
+        let in_ranges =
+            log.find_in_ranges(vec![ids[800]..=ids[801], ids[5] - 1..=ids[5] + 1], LOOKUP_ROWS_MAX).unwrap();
         assert_eq!(in_ranges, [(ids[5], 6), (ids[800], 801), (ids[801], 802)]);
         assert!(log.may_contain(ids[3]) && !log.may_contain(ids[1_999] + year));
     });
@@ -71,8 +77,10 @@ fn lookup_ignores_skew_between_ids_and_timestamps() {
 
 #[test]
 fn finds_messages_stored_out_of_id_order() {
-    // Two processes take turns. The second one uses ids that are 9 s old. One message was in flight for most of an hour.
-    let mut ids: Vec<i64> = (1..=3_000).map(|n| if n % 2 == 0 { (9_999 + n) * ID_SECOND } else { (9_990 + n) * ID_SECOND + 1 }).collect();
+    // Two processes take turns. The second one uses ids that are 9 s old. One message was in flight for most of an
+    // hour.
+    let mut ids: Vec<i64> =
+        (1..=3_000).map(|n| if n % 2 == 0 { (9_999 + n) * ID_SECOND } else { (9_990 + n) * ID_SECOND + 1 }).collect();
     ids[2_500] = ids[10] + 7;
     let expected: Vec<Option<u64>> = (1..=3_000).map(Some).collect();
     with_log(&ids, |log| {
@@ -87,7 +95,8 @@ fn finds_messages_stored_out_of_id_order() {
 #[test]
 fn lookup_skips_deleted_messages() {
     let is_deleted = |n| n == 1 || n == 251 || n > 480;
-    let ids: Vec<i64> = (1..=500).map(|n| if is_deleted(n) { -n * 60 * ID_SECOND } else { n * 60 * ID_SECOND }).collect();
+    let ids: Vec<i64> =
+        (1..=500).map(|n| if is_deleted(n) { -n * 60 * ID_SECOND } else { n * 60 * ID_SECOND }).collect();
     let queried: Vec<i64> = ids.iter().map(|id| id.abs()).collect();
     let expected: Vec<Option<u64>> = (1..=500).map(|n| (!is_deleted(n)).then_some(n.cast_unsigned())).collect();
     with_log(&ids, |log| assert_found(&log, &queried, &expected));
@@ -100,14 +109,18 @@ fn overlapping_ranges_are_merged_and_counted_once() {
     for (id, seq) in [(2, 1), (4, 2), (9, 3), (8, 4), (REORDER_WINDOW + 30, 5)] {
         targets.observe(id, seq);
     }
-    assert_eq!((targets.found.clone(), targets.next_id(), targets.missing()), (vec![(2, 1), (9, 3), (8, 4)], None, Some(20)));
+    assert_eq!(
+        (targets.found.clone(), targets.next_id(), targets.missing()),
+        (vec![(2, 1), (9, 3), (8, 4)], None, Some(20))
+    );
     targets.observe(20, 6);
     assert_eq!((targets.found.last(), targets.missing), (Some(&(20, 6)), 0));
 }
 
 #[test]
 fn ids_of_nodes_with_different_clocks_are_found() {
-    // Three nodes take turns: one is a day behind, and one is five minutes ahead from message 1,000 on. A fourth writes only twice, a year ahead.
+    // Three nodes take turns: one is a day behind, and one is five minutes ahead from message 1,000 on. A fourth writes
+    // only twice, a year ahead.
     let id_for = |n: i64| {
         let (node, ahead_s) = match n % 3 {
             _ if n == 700 || n == 2_990 => (4, 365 * 86_400),
@@ -130,6 +143,10 @@ fn ids_of_nodes_with_different_clocks_are_found() {
             );
         }
         assert_found(&log, &[ids[5] + 1, ids[699] + 1], &[None, None]);
-        assert_eq!(log.find_by_ids(&ids[2_989..2_990], 500).unwrap().found.len(), 1, "a recent message needs no scan of the whole log");
+        assert_eq!(
+            log.find_by_ids(&ids[2_989..2_990], 500).unwrap().found.len(),
+            1,
+            "a recent message needs no scan of the whole log"
+        );
     });
 }

@@ -41,16 +41,25 @@ impl MessageWriter<'_> {
         let Some(last_edit) = self.last_edit(bucket, &row, edit.seq)? else { return Ok(EditResult::Missing.encode()) };
         let version = last_edit.map_or(0, |last_edit| last_edit.version);
         if version != edit.expected_version {
-            let retry =
-                last_edit.filter(|last_edit| (last_edit.version, last_edit.request_hash) == (edit.expected_version + 1, edit.request_hash));
-            let result = retry.map_or(EditResult::Conflict(version), |last_edit| EditResult::Done { version, time_ms: last_edit.time_ms });
+            let retry = last_edit.filter(|last_edit| {
+                (last_edit.version, last_edit.request_hash) == (edit.expected_version + 1, edit.request_hash)
+            });
+            let result = retry.map_or(EditResult::Conflict(version), |last_edit| EditResult::Done {
+                version,
+                time_ms: last_edit.time_ms,
+            });
             return Ok(result.encode());
         }
         // Clients request the edits after the newest edit time that they know, so each edit needs a later time.
         row.last_edit_ms = self.restores.clamp_time_ms(self.now_ms).max(row.last_edit_ms + 1);
         // Converts the row to the newest version. All programs that support edits can read it.
         row.senders.get_or_insert_default();
-        let edit_info = EditInfo { version: version + 1, time_ms: row.last_edit_ms, request_hash: edit.request_hash, change: edit.change };
+        let edit_info = EditInfo {
+            version: version + 1,
+            time_ms: row.last_edit_ms,
+            request_hash: edit.request_hash,
+            change: edit.change,
+        };
         let mut message = BytesMut::with_capacity(edit.row.len() + EDIT_INFO_BYTES_MAX);
         message.extend_from_slice(edit.row);
         edit_info.encode(&mut message);
@@ -84,10 +93,25 @@ impl MessageWriter<'_> {
         Ok(EditResult::Done { version, time_ms }.encode())
     }
 
-    fn record_change(&mut self, change: MessageChange, (channel_type, channel_id): (u8, &str), row: &ChannelRow, seq: u64) {
+    fn record_change(
+        &mut self,
+        change: MessageChange,
+        (channel_type, channel_id): (u8, &str),
+        row: &ChannelRow,
+        seq: u64,
+    ) {
         let time_s = self.now_ms.div_euclid(1000);
         self.overlay.change_row = Some(
-            ChangeRow { change, time_s, channel_type, channel_id, channel_number: row.channel_number, seq, deleted_records: &[] }.encode(),
+            ChangeRow {
+                change,
+                time_s,
+                channel_type,
+                channel_id,
+                channel_number: row.channel_number,
+                seq,
+                deleted_records: &[],
+            }
+            .encode(),
         );
     }
 
@@ -95,7 +119,10 @@ impl MessageWriter<'_> {
     fn last_edit(&self, bucket: Bucket, row: &ChannelRow, seq: u64) -> Result<Option<Option<EditInfo>>, StoreError> {
         let seqs = seq..seq.saturating_add(1);
         let is_retained = row.channel_number != 0 && (row.first_seq..=row.last_seq).contains(&seq);
-        if !is_retained || tombstones::count(self.db, bucket, row, &seqs)? + self.overlay.count_missing(row.channel_number, &seqs) > 0 {
+        if !is_retained
+            || tombstones::count(self.db, bucket, row, &seqs)? + self.overlay.count_missing(row.channel_number, &seqs)
+                > 0
+        {
             return Ok(None);
         }
         let read_edit = |bytes: &[u8]| {

@@ -1,4 +1,5 @@
-//! Stores messages from another server with their sequence numbers, as `ImportRequest` in `proto/wk/cluster/v1/cluster.proto` describes.
+//! Stores messages from another server with their sequence numbers, as `ImportRequest` in
+//! `proto/wk/cluster/v1/cluster.proto` describes.
 
 use bytes::Bytes;
 use wk_link::codec::Reader;
@@ -49,10 +50,11 @@ impl MessageWriter<'_> {
     /// # Errors
     /// A read has failed, and the state machine cannot go on.
     pub(in crate::channel) fn import(&mut self, import: &Import<'_>) -> Result<Bytes, StoreError> {
-        let (bucket, messages) = match self.check_bucket(import.channel_id).and_then(|bucket| Ok((bucket, check_import(import)?))) {
-            Ok(checked) => checked,
-            Err(refusal) => return Ok(refusal_response(refusal)),
-        };
+        let (bucket, messages) =
+            match self.check_bucket(import.channel_id).and_then(|bucket| Ok((bucket, check_import(import)?))) {
+                Ok(checked) => checked,
+                Err(refusal) => return Ok(refusal_response(refusal)),
+            };
         let key = keys::chan(bucket, import.channel_type, import.channel_id.as_bytes());
         let mut row = load_channel(self.db, self.cache, &key)?;
         if (row.last_seq, row.last_message_id) != (import.after_seq, import.after_id) {
@@ -82,7 +84,12 @@ impl MessageWriter<'_> {
     }
 
     /// Whether a message was already imported.
-    fn is_imported(&self, bucket: Bucket, row: &ChannelRow, imported: &ImportedMessage<'_>) -> Result<bool, StoreError> {
+    fn is_imported(
+        &self,
+        bucket: Bucket,
+        row: &ChannelRow,
+        imported: &ImportedMessage<'_>,
+    ) -> Result<bool, StoreError> {
         let found = self.find_duplicate(bucket, row, &imported.message, dedup_key(&imported.message))?;
         Ok(found.is_some_and(|found| (found.seq, found.message_id) == (imported.seq, imported.message.0.message_id)))
     }
@@ -108,7 +115,11 @@ impl MessageWriter<'_> {
         let (last, count) = (next - 1, next - 1 - row.last_seq);
         if count > 0 {
             let tombstone = Tombstone::Skipped(seq_u32(count));
-            self.batch.put(Cf::Idx, keys::idx_tombstone(bucket, ChannelNumber(row.channel_number), last), tombstone.encode());
+            self.batch.put(
+                Cf::Idx,
+                keys::idx_tombstone(bucket, ChannelNumber(row.channel_number), last),
+                tombstone.encode(),
+            );
             self.overlay.tombstones.insert((row.channel_number, last), tombstone);
             (row.last_seq, row.last_tombstone_seq) = (last, seq_u32(last));
         }

@@ -47,7 +47,8 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
         1 => Just(Event::ClusterKilled),
         1 => Just(Event::OlderRelease),
         4 => (0..20_000_i64).prop_map(Event::AdvanceClock),
-        2 => prop_oneof![NOW - HOUR..NOW + HOUR, Just(0), Just(NOW + 30 * 365 * 24 * HOUR), Just(NOW + 70 * 365 * 24 * HOUR)].prop_map(Event::SetClock),
+        2 => prop_oneof![NOW - HOUR..NOW + HOUR, Just(0), Just(NOW + 30 * 365 * 24 * HOUR),
+            Just(NOW + 70 * 365 * 24 * HOUR)].prop_map(Event::SetClock),
     ];
     prop::collection::vec(event, 1..120)
 }
@@ -59,7 +60,8 @@ proptest! {
         let mut lanes = new_lanes();
         let mut now_ms = NOW;
         let mut incarnation = 3;
-        let mut processes: [(Incarnation, IdGenerator); 3] = std::array::from_fn(|n| (n as u64 + 1, IdGenerator::default()));
+        let mut processes: [(Incarnation, IdGenerator); 3] =
+            std::array::from_fn(|n| (n as u64 + 1, IdGenerator::default()));
         let mut seen = HashSet::new();
         for event in events {
             match event {
@@ -67,7 +69,8 @@ proptest! {
                     let (owner, generator) = &processes[process];
                     for _ in 0..count {
                         let id = generator.generate(now_ms).or_else(|| {
-                            generator.renew(lanes.lease(LeaseRequest { owner: *owner, parity: process % 2, last_id: generator.last() }, now_ms));
+                            generator.renew(lanes.lease(LeaseRequest { owner: *owner, parity: process % 2,
+                                last_id: generator.last() }, now_ms));
                             generator.generate(now_ms)
                         });
                         let id = id.expect("a node serves at once, whatever its clock says");
@@ -109,7 +112,10 @@ fn each_process_gets_own_lane_starting_at_current_time() {
 fn lease_starts_at_earliest_end_when_all_lanes_are_busy() {
     let mut lanes = new_lanes();
     for incarnation in 1..=8 {
-        assert_eq!(time_ms(lanes.lease(request(incarnation, 0), NOW + incarnation.cast_signed()).first), NOW + incarnation.cast_signed());
+        assert_eq!(
+            time_ms(lanes.lease(request(incarnation, 0), NOW + incarnation.cast_signed()).first),
+            NOW + incarnation.cast_signed()
+        );
     }
     assert_eq!(time_ms(lanes.lease(request(9, 0), NOW + 100).first), NOW + 1 + 8_000);
 }

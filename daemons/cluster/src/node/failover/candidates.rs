@@ -24,13 +24,16 @@ fn silence_timeout(lease: Duration, absence: Duration) -> Duration {
     (lease * 8 / 5).max(absence)
 }
 
-/// Whether a node is lost. A node that has never sent a message counts as silent for `uptime`, the uptime of this process.
+/// Whether a node is lost. A node that has never sent a message counts as silent for `uptime`, the uptime of this
+/// process.
 pub(super) fn is_lost(peer: &PeerStatus, lease: Duration, uptime: Duration) -> bool {
     let absence = peer.last_state.as_ref().map_or(0, |state| state.back_within_ms);
-    !peer.is_connecting(uptime) && peer.silence.unwrap_or(uptime) > silence_timeout(lease, Duration::from_millis(absence))
+    !peer.is_connecting(uptime)
+        && peer.silence.unwrap_or(uptime) > silence_timeout(lease, Duration::from_millis(absence))
 }
 
-/// Whether the cluster daemon of the serving node has restarted, and needs longer to lead its groups than a failover would take.
+/// Whether the cluster daemon of the serving node has restarted, and needs longer to lead its groups than a failover
+/// would take.
 pub(super) fn is_late(peer: &PeerStatus, lease: Duration) -> bool {
     peer.restart.is_some_and(|(since, absence)| since > silence_timeout(lease, absence))
 }
@@ -41,14 +44,18 @@ pub(super) fn leader_timeout(peer: &PeerStatus, lease: Duration) -> Option<Durat
     is_alive.then(|| if is_late(peer, lease) { lease } else { 4 * lease })
 }
 
-/// The change that declares the clients of a node lost. `None`: this was done before, and the node has no new clients yet.
-pub(crate) fn session_loss_change(Member { id, session_losses, .. }: &Member, peer: &PeerStatus) -> Option<MemberChange> {
+/// The change that declares the clients of a node lost. `None`: this was done before, and the node has no new clients
+/// yet.
+pub(crate) fn session_loss_change(
+    Member { id, session_losses, .. }: &Member,
+    peer: &PeerStatus,
+) -> Option<MemberChange> {
     let has_new_sessions = peer.last_state.as_ref().is_none_or(|state| state.losses == u64::from(*session_losses));
     has_new_sessions.then(|| MemberChange::LoseSessions { node: *id, session_losses: session_losses + 1 })
 }
 
-/// Reasons why a node should not serve. The order of the fields matters: a node with a wrong clock is better than a drained one, which is better than one
-/// that cannot store.
+/// Reasons why a node should not serve. The order of the fields matters: a node with a wrong clock is better than a
+/// drained one, which is better than one that cannot store.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Defects {
     pub(super) cannot_store: bool,
@@ -56,16 +63,21 @@ pub(super) struct Defects {
     pub(super) has_wrong_clock: bool,
 }
 
-/// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `is_alive`: whether a node is reachable.
-pub(super) fn successors(members: &Members, is_alive: impl Fn(NodeId) -> bool, defects_of: impl Fn(NodeId) -> Defects) -> Vec<NodeId> {
+/// Candidates to serve next, the best first. Unfit nodes come last, but may serve if no other can. `is_alive`: whether
+/// a node is reachable.
+pub(super) fn successors(
+    members: &Members,
+    is_alive: impl Fn(NodeId) -> bool,
+    defects_of: impl Fn(NodeId) -> Defects,
+) -> Vec<NodeId> {
     let others = members.voters().into_iter().filter(|id| Some(*id) != members.serving_node() && is_alive(*id));
     let mut successors: Vec<NodeId> = others.collect();
     successors.sort_by_key(|id| defects_of(*id));
     successors
 }
 
-/// Groups in which node `local_id` campaigns now. Candidates campaign one after another, so that they do not split the votes. `lost_for`: how long the
-/// serving node has been lost.
+/// Groups in which node `local_id` campaigns now. Candidates campaign one after another, so that they do not split the
+/// votes. `lost_for`: how long the serving node has been lost.
 pub(super) fn campaign_scope(successors: &[NodeId], local_id: NodeId, lost_for: Option<Duration>) -> CampaignScope {
     let rank = successors.iter().position(|id| *id == local_id).and_then(|rank| u32::try_from(rank).ok());
     match (rank, lost_for) {
@@ -96,14 +108,21 @@ mod tests {
         assert!(!lost(&PeerStatus::default()), "the node may still be starting, like this one");
         assert!(is_lost(&PeerStatus::default(), LEASE, Duration::from_secs(3)));
         let connected = PeerStatus { is_connected: true, ..PeerStatus::default() };
-        assert!(!is_lost(&connected, LEASE, Duration::from_secs(4)), "it is alive, and has yet to connect to this restarted node");
-        assert!(is_lost(&connected, LEASE, Duration::from_secs(6)) && lost(&PeerStatus { is_connected: true, ..status(2_100, 0) }));
+        assert!(
+            !is_lost(&connected, LEASE, Duration::from_secs(4)),
+            "it is alive, and has yet to connect to this restarted node"
+        );
+        assert!(
+            is_lost(&connected, LEASE, Duration::from_secs(6))
+                && lost(&PeerStatus { is_connected: true, ..status(2_100, 0) })
+        );
     }
 
     #[test]
     fn restarted_node_is_late_after_the_silence_timeout() {
         let late = |restart: Option<(u64, u64)>| {
-            let restart = restart.map(|(since_ms, absence_ms)| (Duration::from_millis(since_ms), Duration::from_millis(absence_ms)));
+            let restart = restart
+                .map(|(since_ms, absence_ms)| (Duration::from_millis(since_ms), Duration::from_millis(absence_ms)));
             is_late(&PeerStatus { silence: Some(Duration::ZERO), restart, ..PeerStatus::default() }, LEASE)
         };
         assert!(!late(None) && !late(Some((1_900, 0))) && late(Some((2_100, 0))));
@@ -114,7 +133,10 @@ mod tests {
     fn leader_timeout_shrinks_when_restarted_leader_is_late() {
         let limit = |silent_ms, restarted_ms: Option<u64>| {
             let restart = restarted_ms.map(|since_ms| (Duration::from_millis(since_ms), Duration::ZERO));
-            leader_timeout(&PeerStatus { silence: Some(Duration::from_millis(silent_ms)), restart, ..PeerStatus::default() }, LEASE)
+            leader_timeout(
+                &PeerStatus { silence: Some(Duration::from_millis(silent_ms)), restart, ..PeerStatus::default() },
+                LEASE,
+            )
         };
         assert_eq!(limit(0, None), Some(4 * LEASE), "a busy leader is not replaced");
         assert_eq!(limit(0, Some(1_900)), Some(4 * LEASE), "it may still win the election");
@@ -129,16 +151,25 @@ mod tests {
         let no_defects = |_| Defects::default();
         assert_eq!(successors(&members, |_| true, no_defects), [two, three]);
         assert_eq!(successors(&members, |id| id != two, no_defects), [three]);
-        let [cannot_store, is_drained] =
-            [(true, false), (false, true)].map(|(cannot_store, is_drained)| Defects { cannot_store, is_drained, ..Defects::default() });
-        assert_eq!(successors(&members, |_| true, |id| if id == two { is_drained } else { Defects::default() }), [three, two]);
+        let [cannot_store, is_drained] = [(true, false), (false, true)].map(|(cannot_store, is_drained)| Defects {
+            cannot_store,
+            is_drained,
+            ..Defects::default()
+        });
+        assert_eq!(
+            successors(&members, |_| true, |id| if id == two { is_drained } else { Defects::default() }),
+            [three, two]
+        );
         assert_eq!(
             successors(&members, |_| true, |id| if id == two { cannot_store } else { is_drained }),
             [three, two],
             "a full disk is worse"
         );
         let wrong_clock = Defects { has_wrong_clock: true, ..Defects::default() };
-        assert_eq!(successors(&members, |_| true, |id| if id == two { wrong_clock } else { Defects::default() }), [three, two]);
+        assert_eq!(
+            successors(&members, |_| true, |id| if id == two { wrong_clock } else { Defects::default() }),
+            [three, two]
+        );
         assert_eq!(
             successors(&members, |_| true, |id| if id == two { is_drained } else { wrong_clock }),
             [three, two],
@@ -146,13 +177,19 @@ mod tests {
         );
         assert!(members.apply(MemberChange::SetServing { node: three, serving_term: 1, graceful: false }));
         assert_eq!(successors(&members, |_| true, no_defects), [one, two]);
-        assert_eq!(successors(&Members::sample(2), |_| true, no_defects), [], "in a cluster of two, the second node has no vote");
+        assert_eq!(
+            successors(&Members::sample(2), |_| true, no_defects),
+            [],
+            "in a cluster of two, the second node has no vote"
+        );
     }
 
     #[test]
     fn candidates_campaign_in_staggered_order() {
         let successors = [2, 3].map(NodeId);
-        let scope = |local_id, since_ms: Option<u64>| campaign_scope(&successors, NodeId(local_id), since_ms.map(Duration::from_millis));
+        let scope = |local_id, since_ms: Option<u64>| {
+            campaign_scope(&successors, NodeId(local_id), since_ms.map(Duration::from_millis))
+        };
         assert_eq!(
             [scope(2, Some(0)), scope(3, Some(0)), scope(3, Some(250))],
             [CampaignScope::All, CampaignScope::Nowhere, CampaignScope::All]

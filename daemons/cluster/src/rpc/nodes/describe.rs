@@ -12,32 +12,41 @@ use crate::node::members::Member;
 use crate::peer::PeerStatus;
 use crate::peer::processes::is_gateway;
 
-/// Share of this node's data that another node has already copied. At most 99, because the sizes cannot show that the replica is complete. Unit:
-/// percent.
+/// Share of this node's data that another node has already copied. At most 99, because the sizes cannot show that the
+/// replica is complete. Unit: percent.
 fn snapshot_percent(peer_state: &State, local_state: &State) -> u64 {
     (peer_state.state_bytes.saturating_mul(100) / local_state.state_bytes.max(1)).min(99)
 }
 
 /// Missing connections between a member and node `local_id`.
 pub(super) fn connection_problems(member: &Member, peer: &PeerStatus, local_id: NodeId) -> Vec<String> {
-    let outbound = (!peer.connect_error.is_empty()).then(|| format!("is not reached at {}: {}", member.address, peer.connect_error));
+    let outbound = (!peer.connect_error.is_empty())
+        .then(|| format!("is not reached at {}: {}", member.address, peer.connect_error));
     let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreached.get(&u32::from(local_id.0)));
     outbound.into_iter().chain(inbound.map(|reason| format!("does not reach node {local_id}: {reason}"))).collect()
 }
 
 /// Other problems of a member that do not go away by themselves.
 pub(super) fn persistent_problems(peer: &PeerStatus) -> Vec<String> {
-    let clock_problem = (peer.clock_offset_ms.abs() > CLOCK_SKEW_MS_MAX).then(|| "its clock is wrong, or ours: set both by NTP".to_owned());
-    let snapshot_refusal = peer.last_state.as_ref().map(|reported| reported.refuses_copies.clone()).filter(|reason| !reason.is_empty());
+    let clock_problem = (peer.clock_offset_ms.abs() > CLOCK_SKEW_MS_MAX)
+        .then(|| "its clock is wrong, or ours: set both by NTP".to_owned());
+    let snapshot_refusal =
+        peer.last_state.as_ref().map(|reported| reported.refuses_copies.clone()).filter(|reason| !reason.is_empty());
     clock_problem.into_iter().chain(snapshot_refusal).collect()
 }
 
-/// Reports a member that gives clients the address of another node. This happens when that node's configuration file was copied with its `external`
-/// section.
-pub(super) fn foreign_address_problem(member: &Member, reported: impl Fn(NodeId) -> Option<State>, members: &[Member]) -> Option<String> {
-    let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned()).filter(|host| !host.is_empty());
-    let host_of =
-        |candidate: &Member| reported(candidate.id).and_then(|reported| host(&reported.address)).or_else(|| host(&candidate.address));
+/// Reports a member that gives clients the address of another node. This happens when that node's configuration file
+/// was copied with its `external` section.
+pub(super) fn foreign_address_problem(
+    member: &Member,
+    reported: impl Fn(NodeId) -> Option<State>,
+    members: &[Member],
+) -> Option<String> {
+    let host =
+        |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned()).filter(|host| !host.is_empty());
+    let host_of = |candidate: &Member| {
+        reported(candidate.id).and_then(|reported| host(&reported.address)).or_else(|| host(&candidate.address))
+    };
     let client_host = host(&reported(member.id)?.clients)?;
     // Several nodes may run on one machine.
     let other = members
@@ -49,13 +58,19 @@ pub(super) fn foreign_address_problem(member: &Member, reported: impl Fn(NodeId)
 
 /// Reports a second machine with the id of a member.
 pub(super) fn duplicate_node_problem(member: &pb::NodeState, ip: IpAddr) -> String {
-    format!("runs on two machines: the one at {} is used, and the one at {ip} is refused. Stop the one that is the clone", member.address)
+    format!(
+        "runs on two machines: the one at {} is used, and the one at {ip} is refused. Stop the one that is the clone",
+        member.address
+    )
 }
 
 /// Whether the serving node delivers to other gateways, but not to the gateway of node `id`.
 pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, serving_peer: &PeerStatus) -> bool {
-    let Some(served_gateways) =
-        serving_peer.last_state.as_ref().map(|reported| &reported.gateways).filter(|served_gateways| !served_gateways.is_empty())
+    let Some(served_gateways) = serving_peer
+        .last_state
+        .as_ref()
+        .map(|reported| &reported.gateways)
+        .filter(|served_gateways| !served_gateways.is_empty())
     else {
         return false;
     };
@@ -64,8 +79,8 @@ pub(super) fn is_gateway_unserved(id: NodeId, peer: &PeerStatus, serving_peer: &
     gateways.any(|row| served_gateways.get(&id.0.into()) != Some(&row.incarnation))
 }
 
-/// Description of a member for operators. `groups_without_vote`: number of groups in which the node should vote but does not yet; `blockers`: problems that keep
-/// it from working; `local_state`: state of this node.
+/// Description of a member for operators. `groups_without_vote`: number of groups in which the node should vote but
+/// does not yet; `blockers`: problems that keep it from working; `local_state`: state of this node.
 pub(super) fn node_state(
     member: &Member,
     groups_without_vote: usize,
@@ -75,7 +90,8 @@ pub(super) fn node_state(
 ) -> pb::NodeState {
     let reported = peer.last_state.clone().unwrap_or_default();
     let applied = |group: usize| reported.applied.get(group).copied().unwrap_or(0);
-    let used_groups: Vec<(usize, u64)> = local_state.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
+    let used_groups: Vec<(usize, u64)> =
+        local_state.applied.iter().copied().enumerate().filter(|(_, last)| *last > 0).collect();
     let missing_groups = used_groups.iter().filter(|(group, _)| applied(*group) == 0).count();
     let lag_entries = used_groups.iter().map(|(group, last)| last.saturating_sub(applied(*group))).sum();
     // Until the node is complete, it cannot replace the serving node.
@@ -107,9 +123,16 @@ pub(super) fn node_state(
     }
 }
 
-/// The fields of a process that operators see. Its sockets are left out, because they cannot be reached from other nodes.
+/// The fields of a process that operators see. Its sockets are left out, because they cannot be reached from other
+/// nodes.
 fn public_fields(row: Instance) -> Instance {
-    Instance { name: row.name, generation: row.generation, state: row.state, crash_loop: row.crash_loop, ..Instance::default() }
+    Instance {
+        name: row.name,
+        generation: row.generation,
+        state: row.state,
+        crash_loop: row.crash_loop,
+        ..Instance::default()
+    }
 }
 
 #[cfg(test)]
@@ -123,11 +146,20 @@ mod tests {
 
     #[test]
     fn state_shows_snapshot_progress_and_problems() {
-        let member =
-            Member { id: NodeId(2), address: "10.0.0.2:11110".into(), join_nonce: 1, is_synced: false, drained: false, session_losses: 0 };
+        let member = Member {
+            id: NodeId(2),
+            address: "10.0.0.2:11110".into(),
+            join_nonce: 1,
+            is_synced: false,
+            drained: false,
+            session_losses: 0,
+        };
         let local_state = State { applied: vec![10, 20, 0, 30], state_bytes: 5 << 30, ..State::default() };
-        let status =
-            |reported: State| PeerStatus { last_state: Some(reported), silence: Some(Duration::from_millis(80)), ..PeerStatus::default() };
+        let status = |reported: State| PeerStatus {
+            last_state: Some(reported),
+            silence: Some(Duration::from_millis(80)),
+            ..PeerStatus::default()
+        };
         let describe = |member: &Member, groups_without_vote, status: &PeerStatus| {
             node_state(
                 member,
@@ -137,12 +169,20 @@ mod tests {
                 &local_state,
             )
         };
-        let half_synced =
-            describe(&member, 0, &status(State { applied: vec![10, 15], version: "1".into(), state_bytes: 2 << 30, ..State::default() }));
-        assert_eq!((half_synced.behind, half_synced.groups_missing, half_synced.groups, half_synced.silent_ms), (35, 1, 3, Some(80)));
+        let half_synced = describe(
+            &member,
+            0,
+            &status(State { applied: vec![10, 15], version: "1".into(), state_bytes: 2 << 30, ..State::default() }),
+        );
+        assert_eq!(
+            (half_synced.behind, half_synced.groups_missing, half_synced.groups, half_synced.silent_ms),
+            (35, 1, 3, Some(80))
+        );
         assert_eq!(half_synced.waits_for, ["gets its copies: 40 %"]);
-        let partitioned = State { unreached: HashMap::from([(1, "connection refused".to_owned())]), ..State::default() };
-        let partitioned = PeerStatus { clock_offset_ms: -9_000, connect_error: "no answer".into(), ..status(partitioned) };
+        let partitioned =
+            State { unreached: HashMap::from([(1, "connection refused".to_owned())]), ..State::default() };
+        let partitioned =
+            PeerStatus { clock_offset_ms: -9_000, connect_error: "no answer".into(), ..status(partitioned) };
         let non_voter = describe(&Member { is_synced: true, ..member.clone() }, 2, &status(State::default()));
         assert!(!non_voter.whole && non_voter.waits_for == ["gets its votes"]);
         let partitioned = describe(&Member { is_synced: true, ..member.clone() }, 0, &partitioned);
@@ -172,8 +212,13 @@ mod tests {
             let reported = State { clients: clients.into(), address: address.into(), ..State::default() };
             foreign_address_problem(&all[1], |id| (id == NodeId(2)).then(|| reported.clone()), &all)
         };
-        assert!(problem_for("10.0.0.1:5100", "").is_some_and(|text| text.starts_with("tells clients the address of node 1")));
-        for (clients, address) in [("10.0.0.2:5100", ""), ("im.example.com:5100", ""), ("", ""), ("10.0.0.1:5200", "10.0.0.1:11120")] {
+        assert!(
+            problem_for("10.0.0.1:5100", "")
+                .is_some_and(|text| text.starts_with("tells clients the address of node 1"))
+        );
+        for (clients, address) in
+            [("10.0.0.2:5100", ""), ("im.example.com:5100", ""), ("", ""), ("10.0.0.1:5200", "10.0.0.1:11120")]
+        {
             assert_eq!(problem_for(clients, address), None, "{clients} {address}");
         }
     }
@@ -194,6 +239,9 @@ mod tests {
         };
         assert!(!is_unserved(7, &[(2, 7), (3, 9)]) && is_unserved(8, &[(2, 7), (3, 9)]) && is_unserved(7, &[(3, 9)]));
         assert!(!is_unserved(7, &[]), "an older program does not report its gateways");
-        assert!(!is_gateway_unserved(NodeId(2), &gateway(8, InstanceState::Starting), &serving_peer(&[(2, 7)])), "it takes no clients yet");
+        assert!(
+            !is_gateway_unserved(NodeId(2), &gateway(8, InstanceState::Starting), &serving_peer(&[(2, 7)])),
+            "it takes no clients yet"
+        );
     }
 }

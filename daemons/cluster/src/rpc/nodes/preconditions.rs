@@ -9,8 +9,8 @@ use crate::node::failover::session_loss_change;
 use crate::node::members::{Member, MemberChange, Members};
 use crate::peer::PeerStatus;
 
-/// Change that makes the clients of a node reconnect, because its network is too slow. `None`: node `local_id` does not serve, or these clients were
-/// already made to reconnect recently. `since_last`: time since that happened.
+/// Change that makes the clients of a node reconnect, because its network is too slow. `None`: node `local_id` does not
+/// serve, or these clients were already made to reconnect recently. `since_last`: time since that happened.
 pub(super) fn slow_node_reconnect(
     members: &Members,
     local_id: NodeId,
@@ -36,15 +36,15 @@ pub(super) fn quorum_blocker(group_voters: &[Vec<NodeId>], is_reachable: impl Fn
     let voters = voters_without_quorum(group_voters, &is_reachable)?;
     let unreachable: Vec<String> = voters.iter().filter(|id| !is_reachable(**id)).map(NodeId::to_string).collect();
     Some(format!(
-        "too few nodes are there to change anything: of the {} that decide these are away: {}. Bring them back. If they are lost for good: `wkctl backup` \
-         on a node that is left, then `wkctl restore` on a new machine",
+        "too few nodes are there to change anything: of the {} that decide these are away: {}. Bring them back. If \
+         they are lost for good: `wkctl backup` on a node that is left, then `wkctl restore` on a new machine",
         voters.len(),
         unreachable.join(", ")
     ))
 }
 
-/// Explains why a node cannot be removed now: without it, a group would have no majority. Voters that were removed but are still in a group do not
-/// count. `is_reachable`: whether a node is reachable.
+/// Explains why a node cannot be removed now: without it, a group would have no majority. Voters that were removed but
+/// are still in a group do not count. `is_reachable`: whether a node is reachable.
 pub(super) fn removal_blocker(
     members: &Members,
     id: NodeId,
@@ -56,11 +56,13 @@ pub(super) fn removal_blocker(
     let unreachable = voters.iter().find(|other| members.get(**other).is_some() && !is_reachable(**other));
     Some(match unreachable {
         Some(unreachable) => format!(
-            "nothing would be stored any more without node {id}, because node {unreachable} is away: bring that one back, or take it out first with `wkctl nodes \
-             remove {unreachable}`"
+            "nothing would be stored any more without node {id}, because node {unreachable} is away: bring that one \
+             back, or take it out first with `wkctl nodes remove {unreachable}`"
         ),
         None => {
-            format!("node {id} is still needed, because the previous node is still being removed: try again in some seconds")
+            format!(
+                "node {id} is still needed, because the previous node is still being removed: try again in some seconds"
+            )
         }
     })
 }
@@ -68,7 +70,9 @@ pub(super) fn removal_blocker(
 /// Explains why no other node can serve now. `is_reachable`: whether a node is reachable.
 pub(super) fn failover_blocker(members: &Members, is_reachable: impl Fn(NodeId) -> bool) -> Option<String> {
     let mut reasons = Vec::new();
-    for other in members.voters().into_iter().filter(|id| Some(*id) != members.serving_node()).filter_map(|id| members.get(id)) {
+    for other in
+        members.voters().into_iter().filter(|id| Some(*id) != members.serving_node()).filter_map(|id| members.get(id))
+    {
         let id = other.id;
         match (is_reachable(id), other.drained) {
             (true, false) => return None,
@@ -81,7 +85,10 @@ pub(super) fn failover_blocker(members: &Members, is_reachable: impl Fn(NodeId) 
 
 /// First member that is not reachable. The program version of such a member is unknown.
 pub(super) fn first_unreachable(members: &Members, peer_status: impl Fn(NodeId) -> PeerStatus) -> Option<&Member> {
-    members.list().iter().find(|member| peer_status(member.id).silence.is_none_or(|silence| silence > UNREACHABLE_AFTER))
+    members
+        .list()
+        .iter()
+        .find(|member| peer_status(member.id).silence.is_none_or(|silence| silence > UNREACHABLE_AFTER))
 }
 
 #[cfg(test)]
@@ -93,16 +100,30 @@ mod tests {
     #[test]
     fn only_serving_node_forces_reconnect_and_is_rate_limited() {
         let [one, two] = [1, 2].map(NodeId);
-        let member = |id| Member { id, address: "a:1".into(), join_nonce: 1, is_synced: false, drained: false, session_losses: 0 };
+        let member = |id| Member {
+            id,
+            address: "a:1".into(),
+            join_nonce: 1,
+            is_synced: false,
+            drained: false,
+            session_losses: 0,
+        };
         let mut members = Members::default();
         assert!(members.apply(MemberChange::Join { founder: member(one), joiner: member(two) }));
         let decide = |members: &Members, local_id, id, session_losses, since_last: Option<u64>| {
-            let peer = PeerStatus { last_state: Some(State { losses: session_losses, ..State::default() }), ..PeerStatus::default() };
+            let peer = PeerStatus {
+                last_state: Some(State { losses: session_losses, ..State::default() }),
+                ..PeerStatus::default()
+            };
             slow_node_reconnect(members, local_id, members.get(id).unwrap(), &peer, since_last.map(Duration::from_secs))
         };
         let lose = |session_losses| Some(MemberChange::LoseSessions { node: two, session_losses });
         assert_eq!(
-            [decide(&members, one, one, 0, None), decide(&members, two, one, 0, None), decide(&members, two, two, 0, None)],
+            [
+                decide(&members, one, one, 0, None),
+                decide(&members, two, one, 0, None),
+                decide(&members, two, two, 0, None)
+            ],
             [const { None }; 3]
         );
         assert_eq!(decide(&members, one, two, 0, None), lose(1));
@@ -118,12 +139,19 @@ mod tests {
         let (all, few) = (vec![vec![one, two, three, four, five]], vec![vec![], vec![one], vec![one, two, three]]);
         assert_eq!(removal_blocker(&members, five, &all, |_| true), None);
         assert_eq!(removal_blocker(&members, five, &all, |id| id != five && id != four), None, "it is away itself");
-        assert!(removal_blocker(&members, three, &all, |id| id != five && id != four).unwrap().contains("wkctl nodes remove 4"));
+        assert!(
+            removal_blocker(&members, three, &all, |id| id != five && id != four)
+                .unwrap()
+                .contains("wkctl nodes remove 4")
+        );
         assert_eq!(removal_blocker(&members, four, &few, |id| id != two), None, "it has no vote");
         assert_eq!(failover_blocker(&members, |id| id == five), None);
         assert!(members.apply(MemberChange::Drain { node: five, drained: true }));
         let reason = failover_blocker(&members, |id| id == five).unwrap();
-        assert_eq!(reason, "node 2 is away; node 3 is away; node 4 is away; node 5 is not to, until `wkctl nodes resume 5`");
+        assert_eq!(
+            reason,
+            "node 2 is away; node 3 is away; node 4 is away; node 5 is not to, until `wkctl nodes resume 5`"
+        );
         assert_eq!(failover_blocker(&Members::default(), |_| true).unwrap(), "it takes three nodes with whole copies");
         assert!(members.apply(MemberChange::Leave(five)) && members.apply(MemberChange::Leave(four)));
         assert!(removal_blocker(&members, three, &all, |_| true).unwrap().contains("try again"));

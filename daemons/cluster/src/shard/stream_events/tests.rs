@@ -5,11 +5,21 @@ fn stream_ref(client_msg_no: &str) -> pb::EventsOf {
 }
 
 fn event_key(name: &str, text: &str, pieces: u32) -> pb::EventKey {
-    pb::EventKey { key: name.into(), status: pb::EventStatus::Open.into(), text: text.into(), pieces, ..pb::EventKey::default() }
+    pb::EventKey {
+        key: name.into(),
+        status: pb::EventStatus::Open.into(),
+        text: text.into(),
+        pieces,
+        ..pb::EventKey::default()
+    }
 }
 
 fn change(revision: u64, writer: u64, keys: Vec<pb::EventKey>, pieces: &[(&str, u32, &str)]) -> pb::EventsChange {
-    let piece = |(key, number, text): &(&str, u32, &str)| pb::EventPiece { key: (*key).into(), number: *number, text: (*text).into() };
+    let piece = |(key, number, text): &(&str, u32, &str)| pb::EventPiece {
+        key: (*key).into(),
+        number: *number,
+        text: (*text).into(),
+    };
     let absorbed = vec![pb::Absorbed { api: 5, number: revision, digest: 6 }];
     let events = pb::Events { revision, writer, last_seq: 1, keys, absorbed, omitted: false };
     pb::EventsChange { of: Some(stream_ref("no")), events: Some(events), pieces: pieces.iter().map(piece).collect() }
@@ -42,7 +52,8 @@ impl Fixture {
 
     fn read(&self) -> pb::Events {
         let streams = vec![stream_ref("no"), stream_ref("n"), stream_ref("none")];
-        let mut events = read(&self.db, pb::EventsRequest { of: streams, public: false, values_max: None }).unwrap().events;
+        let mut events =
+            read(&self.db, pb::EventsRequest { of: streams, public: false, values_max: None }).unwrap().events;
         assert_eq!((events.len(), &events[1..]), (3, &[pb::Events::default(), pb::Events::default()][..]));
         events.remove(0)
     }
@@ -52,11 +63,18 @@ impl Fixture {
 fn text_pieces_are_merged_when_the_key_ends() {
     let mut fixture = Fixture::new();
     assert_eq!(
-        fixture.save(&change(1, 9, vec![event_key("main", "", 0), event_key("m", "", 0)], &[("main", 0, "a"), ("m", 0, "x")])),
+        fixture.save(&change(
+            1,
+            9,
+            vec![event_key("main", "", 0), event_key("m", "", 0)],
+            &[("main", 0, "a"), ("m", 0, "x")]
+        )),
         Ok(Some(()))
     );
     assert_eq!(fixture.save(&change(2, 9, vec![], &[("main", 1, "b")])), Ok(Some(())));
-    let texts = |events: &pb::Events| events.keys.iter().map(|key| (key.key.clone(), key.text.clone(), key.pieces)).collect::<Vec<_>>();
+    let texts = |events: &pb::Events| {
+        events.keys.iter().map(|key| (key.key.clone(), key.text.clone(), key.pieces)).collect::<Vec<_>>()
+    };
     let stored = fixture.read();
     assert_eq!(texts(&stored), [("m".into(), "x".into(), 1), ("main".into(), "ab".into(), 2)]);
     assert_eq!((stored.revision, stored.writer, stored.last_seq, stored.absorbed.len()), (2, 9, 1, 1));
@@ -84,7 +102,10 @@ fn rejects_invalid_saves() {
     assert_eq!(refusal_code(&change(1, 0, vec![], &[])), pb::Code::Rejected);
     assert_eq!(refusal_code(&change(1, 9, vec![event_key("", "", 0)], &[])), pb::Code::Rejected);
     assert_eq!(refusal_code(&change(1, 9, vec![event_key(&"k".repeat(600), "", 0)], &[])), pb::Code::TooLarge);
-    assert_eq!(refusal_code(&change(1, 9, vec![event_key("k", &"x".repeat(EVENTS_BYTES_MAX), 0)], &[])), pb::Code::TooLarge);
+    assert_eq!(
+        refusal_code(&change(1, 9, vec![event_key("k", &"x".repeat(EVENTS_BYTES_MAX), 0)], &[])),
+        pb::Code::TooLarge
+    );
     assert_eq!(refusal_code(&change(1, 9, vec![event_key("k", "", 0); EVENT_KEYS_MAX + 1], &[])), pb::Code::TooLarge);
     assert_eq!(refusal_code(&pb::EventsChange { of: None, ..change(1, 9, vec![], &[]) }), pb::Code::Rejected);
     assert_eq!(check(&change(1, 9, vec![event_key("k", "x", 1)], &[("l", 3, "y")])), Ok(Bucket::for_key("g1")));
@@ -107,7 +128,8 @@ fn golden_rows_v1() {
         error: "x".into(),
         ..event_key("main", "text", 0)
     };
-    let stream = pb::StreamRow { channel: stream_ref("no").channel, from_uid: "bot".into(), message_id: 8, deleted: false };
+    let stream =
+        pb::StreamRow { channel: stream_ref("no").channel, from_uid: "bot".into(), message_id: 8, deleted: false };
     let rows = [
         hex(&stream_keys.head_key()),
         hex(&stream_keys.event_key("main")),

@@ -3,7 +3,13 @@ use super::*;
 const NOW: Duration = Duration::from_secs(100);
 
 fn join_report(name: &str, incarnation: u64) -> pb::JoinReport {
-    pb::JoinReport { instance: name.into(), incarnation, pid: 7, health_socket: format!("h/{name}"), ..pb::JoinReport::default() }
+    pb::JoinReport {
+        instance: name.into(),
+        incarnation,
+        pid: 7,
+        health_socket: format!("h/{name}"),
+        ..pb::JoinReport::default()
+    }
 }
 
 fn new_node() -> LocalMembers {
@@ -44,7 +50,8 @@ impl LocalMembers {
     }
 }
 
-const OTHER_INSTANCES: [&str; 6] = ["gateway@0", "api@0", "worker.user@0", "worker.channel@0", "worker.push@0", "plugin-host@0"];
+const OTHER_INSTANCES: [&str; 6] =
+    ["gateway@0", "api@0", "worker.user@0", "worker.channel@0", "worker.push@0", "plugin-host@0"];
 
 fn state_of(members: &LocalMembers, name: &str) -> pb::State {
     members.table().instances.iter().find(|row| row.name == name).map_or(pb::State::Unspecified, pb::Instance::state)
@@ -65,14 +72,21 @@ fn ready_node() -> (LocalMembers, Vec<MemberId>) {
 #[test]
 fn activates_in_dependency_order_and_admits_clients_last() {
     let mut members = new_node();
-    let ids: Vec<MemberId> = OTHER_INSTANCES.iter().map(|name| members.join(NOW, &join_report(name, 9)).unwrap()).collect();
+    let ids: Vec<MemberId> =
+        OTHER_INSTANCES.iter().map(|name| members.join(NOW, &join_report(name, 9)).unwrap()).collect();
     assert_eq!(state_of(&members, "cluster@0"), pb::State::Ready);
     assert_eq!(state_of(&members, "gateway@0"), pb::State::Starting);
     assert_eq!(state_of(&members, "api@0"), pb::State::Waiting);
     assert!(members.report_state(ids[0], true, false));
-    assert_eq!((state_of(&members, "api@0"), state_of(&members, "worker.user@0")), (pb::State::Starting, pb::State::Waiting));
+    assert_eq!(
+        (state_of(&members, "api@0"), state_of(&members, "worker.user@0")),
+        (pb::State::Starting, pb::State::Waiting)
+    );
     members.report_state(ids[1], true, false);
-    assert_eq!((state_of(&members, "worker.channel@0"), state_of(&members, "worker.push@0")), (pb::State::Starting, pb::State::Waiting));
+    assert_eq!(
+        (state_of(&members, "worker.channel@0"), state_of(&members, "worker.push@0")),
+        (pb::State::Starting, pb::State::Waiting)
+    );
     for id in &ids[2..4] {
         members.report_state(*id, true, false);
     }
@@ -95,12 +109,20 @@ fn crash_keeps_assignment_and_restart_bumps_generation() {
     assert_eq!((ids[3].generation, next.generation), (1, 2));
     assert_eq!(state_of(&members, "worker.channel@0"), pb::State::Starting, "activated at once, the node is admitted");
     members.mark_exited(NOW, ids[3]);
-    assert_eq!(state_of(&members, "worker.channel@0"), pb::State::Starting, "the end of an earlier process changes nothing");
+    assert_eq!(
+        state_of(&members, "worker.channel@0"),
+        pb::State::Starting,
+        "the end of an earlier process changes nothing"
+    );
 }
 
 #[test]
 fn missing_lists_configured_instances_not_running() {
-    let mut members = LocalMembers::new(1, 5, Daemon::ALL.map(|d| (d, if d == Daemon::Worker(wk_types::Pool::Channel) { 2 } else { 1 })));
+    let mut members = LocalMembers::new(
+        1,
+        5,
+        Daemon::ALL.map(|d| (d, if d == Daemon::Worker(wk_types::Pool::Channel) { 2 } else { 1 })),
+    );
     members.add_host(NOW, join_report("cluster@0", 1));
     for name in OTHER_INSTANCES {
         let id = members.join(NOW, &join_report(name, 9)).unwrap();
@@ -116,7 +138,8 @@ fn missing_lists_configured_instances_not_running() {
 #[test]
 fn closing_an_old_stream_does_not_exit_a_rejoined_member() {
     let (mut members, ids) = ready_node();
-    let rejoined = members.join(NOW, &pb::JoinReport { serving: true, ..join_report("api@0", ids[1].incarnation) }).unwrap();
+    let rejoined =
+        members.join(NOW, &pb::JoinReport { serving: true, ..join_report("api@0", ids[1].incarnation) }).unwrap();
     assert_eq!(rejoined.generation, ids[1].generation);
     members.mark_exited(NOW, ids[1]);
     assert_eq!(state_of(&members, "api@0"), pb::State::Ready);
@@ -125,7 +148,10 @@ fn closing_an_old_stream_does_not_exit_a_rejoined_member() {
 #[test]
 fn refuses_duplicate_process_and_invalid_name() {
     let (mut members, _) = ready_node();
-    assert!(matches!(members.join(NOW, &join_report("gateway@0", 77)), Err(JoinRefusal::AlreadyRunning { pid: 7, .. })));
+    assert!(matches!(
+        members.join(NOW, &join_report("gateway@0", 77)),
+        Err(JoinRefusal::AlreadyRunning { pid: 7, .. })
+    ));
     for name in ["cluster@0", "gateway@1", "worker", "nobody@0"] {
         assert!(matches!(members.join(NOW, &join_report(name, 77)), Err(JoinRefusal::InvalidName(_))), "{name}");
     }
@@ -148,7 +174,11 @@ fn extra_slot_gets_buckets_in_three_steps_once_ready() {
     members.ack_epoch_except("gateway@0");
     assert_eq!(members.channel_pool(), (vec![0], vec![0, 3], false));
     members.acknowledge_epoch(NOW, "gateway@0".parse().unwrap(), 99, 6);
-    assert_eq!(members.channel_pool(), (vec![0], vec![0, 3], false), "a confirmation from another incarnation is ignored");
+    assert_eq!(
+        members.channel_pool(),
+        (vec![0], vec![0, 3], false),
+        "a confirmation from another incarnation is ignored"
+    );
     members.ack_epoch_except("");
     assert_eq!((members.channel_pool(), members.epoch()), ((vec![0], vec![0, 3], true), 7));
     members.ack_epoch_except("");
@@ -161,11 +191,20 @@ fn leaving_worker_drains_after_its_buckets_move() {
     let id = members.add_extra_worker(3, 50);
     finish_move(&mut members);
     members.report_leaving(id);
-    assert_eq!((members.channel_pool(), state_of(&members, "worker.channel@3")), ((vec![0, 3], vec![0], false), pb::State::Ready));
+    assert_eq!(
+        (members.channel_pool(), state_of(&members, "worker.channel@3")),
+        ((vec![0, 3], vec![0], false), pb::State::Ready)
+    );
     members.ack_epoch_except("");
-    assert_eq!((members.channel_pool(), state_of(&members, "worker.channel@3")), ((vec![0, 3], vec![0], true), pb::State::Ready));
+    assert_eq!(
+        (members.channel_pool(), state_of(&members, "worker.channel@3")),
+        ((vec![0, 3], vec![0], true), pb::State::Ready)
+    );
     members.ack_epoch_except("");
-    assert_eq!((members.channel_pool(), state_of(&members, "worker.channel@3")), ((vec![0], vec![], false), pb::State::Draining));
+    assert_eq!(
+        (members.channel_pool(), state_of(&members, "worker.channel@3")),
+        ((vec![0], vec![], false), pb::State::Draining)
+    );
     // The daemon may not know yet that it should drain.
     members.report_state(id, true, false);
     assert_eq!(state_of(&members, "worker.channel@3"), pb::State::Draining);
@@ -178,7 +217,11 @@ fn leaving_worker_drains_after_its_buckets_move() {
 fn leaving_worker_drains_at_once_if_buckets_cannot_move() {
     let (mut members, ids) = ready_node();
     members.report_leaving(ids[3]);
-    assert_eq!(state_of(&members, "worker.channel@0"), pb::State::Draining, "a slot of the configuration keeps its share");
+    assert_eq!(
+        state_of(&members, "worker.channel@0"),
+        pb::State::Draining,
+        "a slot of the configuration keeps its share"
+    );
     members.mark_exited(NOW, ids[3]);
     let extra = members.join(NOW, &join_report("worker.channel@1", 50)).unwrap();
     members.report_state(extra, true, false);
@@ -218,7 +261,11 @@ fn crashed_extra_slot_keeps_buckets_until_restart_timeout() {
     members.mark_exited(NOW, restarted);
     members.tick(NOW + RESTART_TIMEOUT);
     assert_eq!(members.channel_pool(), (vec![0, 3], vec![0], false), "systemd did not restart it");
-    assert_eq!(state_of(&members, "worker.channel@3"), pb::State::Unspecified, "a row would mean that the worker will return");
+    assert_eq!(
+        state_of(&members, "worker.channel@3"),
+        pb::State::Unspecified,
+        "a row would mean that the worker will return"
+    );
     finish_move(&mut members);
     assert_eq!(members.channel_pool().0, [0]);
 }
@@ -239,7 +286,10 @@ fn move_times_out_retries_and_survives_exit_of_leaver() {
     members.report_leaving(id);
     assert_eq!(members.channel_pool().1, [0]);
     members.mark_exited(NOW, id);
-    assert_eq!((members.channel_pool(), state_of(&members, "worker.channel@1")), ((vec![0, 1], vec![0], false), pb::State::Unspecified));
+    assert_eq!(
+        (members.channel_pool(), state_of(&members, "worker.channel@1")),
+        ((vec![0, 1], vec![0], false), pb::State::Unspecified)
+    );
     finish_move(&mut members);
     assert_eq!(members.channel_pool().0, [0]);
 }
@@ -255,10 +305,15 @@ fn restarted_host_cancels_move_and_retries_after_rejoin() {
     members.add_host(Duration::ZERO, join_report("cluster@0", 2));
     assert_eq!((members.channel_pool(), members.epoch()), ((vec![0], vec![], false), 9));
     for row in table.instances.iter().filter(|row| row.name != "cluster@0") {
-        let report = pb::JoinReport { serving: true, generation: row.generation, ..join_report(&row.name, row.incarnation) };
+        let report =
+            pb::JoinReport { serving: true, generation: row.generation, ..join_report(&row.name, row.incarnation) };
         members.join(Duration::ZERO, &report).unwrap();
     }
-    assert_eq!(members.channel_pool().1, [] as [u32; 0], "no new move before all daemons know that the old one was cancelled");
+    assert_eq!(
+        members.channel_pool().1,
+        [] as [u32; 0],
+        "no new move before all daemons know that the old one was cancelled"
+    );
     members.ack_epoch_except("");
     assert_eq!((members.channel_pool(), members.epoch()), ((vec![0], vec![0, 1], false), 10));
     finish_move(&mut members);
@@ -275,7 +330,9 @@ fn restarted_host_restores_the_members() {
     members.add_host(NOW, join_report("cluster@0", 2));
     assert!(members.table().admitted, "clients stay admitted");
     assert_eq!(state_of(&members, "gateway@0"), pb::State::Suspect);
-    let restarted = members.join(Duration::ZERO, &pb::JoinReport { generation: 1, serving: true, ..join_report("gateway@0", 10) }).unwrap();
+    let restarted = members
+        .join(Duration::ZERO, &pb::JoinReport { generation: 1, serving: true, ..join_report("gateway@0", 10) })
+        .unwrap();
     assert_eq!((restarted.generation, state_of(&members, "gateway@0")), (1, pb::State::Ready));
     members.tick(REJOIN_TIMEOUT);
     assert_eq!(state_of(&members, "worker.user@0"), pb::State::Exited, "it did not come back");

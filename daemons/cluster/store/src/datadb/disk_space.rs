@@ -1,4 +1,5 @@
-//! Disk space for snapshots of groups. If a snapshot filled the disk, no message could be stored any more, and the process would end.
+//! Disk space for snapshots of groups. If a snapshot filled the disk, no message could be stored any more, and the
+//! process would end.
 
 use std::fs;
 use std::path::Path;
@@ -28,7 +29,10 @@ impl DiskGuard {
 
     fn active_refusal(&self, now: Instant) -> Option<String> {
         let last_refusal = self.last_refusal.lock();
-        last_refusal.as_ref().filter(|(at, _)| now.duration_since(*at) < SNAPSHOT_RETRY_DELAY).map(|(_, reason)| reason.clone())
+        last_refusal
+            .as_ref()
+            .filter(|(at, _)| now.duration_since(*at) < SNAPSHOT_RETRY_DELAY)
+            .map(|(_, reason)| reason.clone())
     }
 }
 
@@ -38,18 +42,22 @@ impl DataDb {
         self.inner.disk_guard.active_refusal(Instant::now())
     }
 
-    /// Checks that the disk has space for `bytes` more bytes of a snapshot. If not, further snapshots are refused for a while.
+    /// Checks that the disk has space for `bytes` more bytes of a snapshot. If not, further snapshots are refused for a
+    /// while.
     pub(super) fn ensure_space_for(&self, bytes: u64) -> Result<(), StoreError> {
         let guard = &self.inner.disk_guard;
         let needed = guard.reserve_bytes.saturating_add(bytes);
         // If the free space is unknown, the snapshot goes on until a write fails.
-        let Some(disk_space) = DiskSpace::for_folder(self.path()).ok().filter(|disk_space| disk_space.free_bytes < needed) else {
+        let Some(disk_space) =
+            DiskSpace::for_folder(self.path()).ok().filter(|disk_space| disk_space.free_bytes < needed)
+        else {
             return Ok(());
         };
         let mb = |bytes: u64| bytes >> 20;
         let reason = format!(
-            "the disk of {} has no room for its copies: after {} MB were received, {} MB were free, but {} MB must be free, including \
-             storage.diskReserve. Delete or move files, or enlarge the disk. The copy is retried every {} minutes",
+            "the disk of {} has no room for its copies: after {} MB were received, {} MB were free, but {} MB must be \
+             free, including storage.diskReserve. Delete or move files, or enlarge the disk. The copy is retried every \
+             {} minutes",
             disk_space.folder.display(),
             mb(self.inner.staged_bytes.load(Ordering::Relaxed)),
             mb(disk_space.free_bytes),
@@ -87,6 +95,9 @@ mod tests {
         [&db_folder, &folder].into_iter().for_each(|folder| fs::create_dir(folder).unwrap());
         assert!(!can_hard_link(&db_folder, &folder));
         fs::write(db_folder.join("CURRENT"), "").unwrap();
-        assert!(can_hard_link(&db_folder, &folder) && can_hard_link(&db_folder, &folder), "nothing is left of the first try");
+        assert!(
+            can_hard_link(&db_folder, &folder) && can_hard_link(&db_folder, &folder),
+            "nothing is left of the first try"
+        );
     }
 }

@@ -52,7 +52,11 @@ impl DataDb {
     pub fn applied_groups(&self) -> Result<Vec<GroupId>, StoreError> {
         let first = keys::sys(SysKind::Applied, GroupId(0));
         let rows = self.range(Cf::Sys, first, keys::prefix_end(&first[..1]), Direction::Forward, usize::MAX)?;
-        rows.iter().map(|(key, _)| keys::sys_decode(key).map(|(_, group)| group).ok_or(StoreError::Malformed { what: "sys key" })).collect()
+        rows.iter()
+            .map(|(key, _)| {
+                keys::sys_decode(key).map(|(_, group)| group).ok_or(StoreError::Malformed { what: "sys key" })
+            })
+            .collect()
     }
 
     /// Row of a key.
@@ -140,7 +144,8 @@ impl DataDb {
         iter.status().map_err(read_error)
     }
 
-    /// Like [`DataDb::scan`] in forward direction, but `on_row` may skip rows. Each skip costs one seek, regardless of the number of skipped rows.
+    /// Like [`DataDb::scan`] in forward direction, but `on_row` may skip rows. Each skip costs one seek, regardless of
+    /// the number of skipped rows.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -164,7 +169,12 @@ impl DataDb {
     }
 
     /// Iterator over the rows with `from <= key < to`. `None`: the range is empty.
-    fn range_iter(&self, cf: Cf, from: &[u8], to: &[u8]) -> Result<Option<DBRawIteratorWithThreadMode<'_, Db>>, StoreError> {
+    fn range_iter(
+        &self,
+        cf: Cf,
+        from: &[u8],
+        to: &[u8],
+    ) -> Result<Option<DBRawIteratorWithThreadMode<'_, Db>>, StoreError> {
         self.check_fault(IoPoint::Read, StoreError::Read)?;
         if from >= to {
             return Ok(None);
@@ -172,7 +182,8 @@ impl DataDb {
         let mut options = self.read_options();
         options.set_iterate_lower_bound(from);
         options.set_iterate_upper_bound(to);
-        // Ranges may cover several prefixes of `msg`. Without this option RocksDB guarantees the order only within one prefix.
+        // Ranges may cover several prefixes of `msg`. Without this option RocksDB guarantees the order only within one
+        // prefix.
         options.set_total_order_seek(true);
         Ok(Some(self.inner.db.raw_iterator_cf_opt(self.cf_handle(cf), options)))
     }
@@ -194,7 +205,9 @@ mod tests {
         };
         let read = |db: &DataDb| {
             let rows = db.range(Cf::Meta, [0], [9], Direction::Forward, 99).map(|rows| rows.len());
-            let found = db.multi_get(Cf::Meta, &[[1], [2]]).map(|rows| rows.iter().flatten().filter(|row| ***row == *b"row").count());
+            let found = db
+                .multi_get(Cf::Meta, &[[1], [2]])
+                .map(|rows| rows.iter().flatten().filter(|row| ***row == *b"row").count());
             [db.get(Cf::Meta, [1]).map(|row| usize::from(row.is_some())), found, rows].map(|read| match read {
                 Err(StoreError::NotInMemory) => None,
                 read => Some(read.unwrap()),

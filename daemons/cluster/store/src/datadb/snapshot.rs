@@ -1,9 +1,10 @@
 //! Sends all rows of a raft group to another node, where this snapshot replaces the old rows (`docs/storage.md` §3).
 //!
-//! A small snapshot stays in memory, and is installed as one batch. A larger one is written to table files in a folder of its own, and installed in
-//! steps: a marker records that the group is being replaced, the old rows are removed, and the files are added. The last batch writes the applied
-//! record and removes the marker. If the process ends in between, [`GroupRows::resume_install`] finds the marker and repeats these steps. The files are kept
-//! until the marker is removed.
+//! A small snapshot stays in memory, and is installed as one batch. A larger one is written to table files in a folder
+//! of its own, and installed in steps: a marker records that the group is being replaced, the old rows are removed, and
+//! the files are added. The last batch writes the applied record and removes the marker. If the process ends in
+//! between, [`GroupRows::resume_install`] finds the marker and repeats these steps. The files are kept until the marker
+//! is removed.
 
 use std::fs;
 use std::io;
@@ -53,13 +54,15 @@ struct GroupRanges {
     inline_bytes_max: usize,
 }
 
-/// All rows of one group, except its *applied record*: the row with the last applied log id and the membership. Cheap to clone.
+/// All rows of one group, except its *applied record*: the row with the last applied log id and the membership. Cheap
+/// to clone.
 #[derive(Debug, Clone)]
 pub struct GroupRows {
     inner: Arc<GroupRanges>,
 }
 
-/// Rows received from another node that will replace the local rows of a group. They are removed when this value is dropped.
+/// Rows received from another node that will replace the local rows of a group. They are removed when this value is
+/// dropped.
 #[derive(Debug, Default)]
 pub struct StagedSnapshot {
     inline_rows: Vec<u8>,
@@ -96,8 +99,12 @@ fn remove_folder(folder: &Path) {
 pub(super) fn remove_orphan_folders(db: &DataDb) -> Result<(), StoreError> {
     let first = keys::sys(SysKind::PendingInstall, GroupId(0));
     let markers = db.range(Cf::Sys, first, keys::prefix_end(&first[..1]), Direction::Forward, usize::MAX)?;
-    let has_marker =
-        |name: &str| markers.iter().filter_map(|(_, marker)| InstallMarker::decode(marker)).any(|marker| marker.folder == name.as_bytes());
+    let has_marker = |name: &str| {
+        markers
+            .iter()
+            .filter_map(|(_, marker)| InstallMarker::decode(marker))
+            .any(|marker| marker.folder == name.as_bytes())
+    };
     let files = fs::read_dir(db.path()).map_err(|error| StoreError::Read(error.into()))?;
     for file in files.filter_map(Result::ok) {
         if file.file_name().to_str().is_some_and(|name| name.starts_with(STAGING_PREFIX) && !has_marker(name)) {
@@ -166,14 +173,28 @@ const fn cf_code(cf: Cf) -> u8 {
 
 impl GroupRows {
     /// Describes a group by the key ranges of its rows. `buckets`: buckets to which the rows belong.
-    pub fn new(db: &DataDb, group: GroupId, ranges: impl IntoIterator<Item = (Cf, Vec<u8>, Vec<u8>)>, buckets: Vec<Bucket>) -> Self {
-        let mut key_ranges: Vec<KeyRange> = ranges.into_iter().map(|(cf, from, to)| KeyRange { cf, from, to }).collect();
+    pub fn new(
+        db: &DataDb,
+        group: GroupId,
+        ranges: impl IntoIterator<Item = (Cf, Vec<u8>, Vec<u8>)>,
+        buckets: Vec<Bucket>,
+    ) -> Self {
+        let mut key_ranges: Vec<KeyRange> =
+            ranges.into_iter().map(|(cf, from, to)| KeyRange { cf, from, to }).collect();
         key_ranges.sort_by(|a, b| (cf_code(a.cf), &a.from).cmp(&(cf_code(b.cf), &b.from)));
-        Self { inner: Arc::new(GroupRanges { db: db.clone(), group, key_ranges, buckets, inline_bytes_max: SNAPSHOT_INLINE_BYTES_MAX }) }
+        Self {
+            inner: Arc::new(GroupRanges {
+                db: db.clone(),
+                group,
+                key_ranges,
+                buckets,
+                inline_bytes_max: SNAPSHOT_INLINE_BYTES_MAX,
+            }),
+        }
     }
 
-    /// Passes a snapshot of all rows to `emit`, in key order, and returns the applied record of the group. If `emit` returns `false`, this stops,
-    /// and returns `None`. Writes can go on meanwhile. Blocks until all rows are read.
+    /// Passes a snapshot of all rows to `emit`, in key order, and returns the applied record of the group. If `emit`
+    /// returns `false`, this stops, and returns `None`. Writes can go on meanwhile. Blocks until all rows are read.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -183,7 +204,8 @@ impl GroupRows {
         let read_error = |error: rocksdb::Error| StoreError::Read(error.into());
         let _frozen = db.inner.index_gc.freeze();
         let db_snapshot = db.inner.db.snapshot();
-        let record = db_snapshot.get_cf(db.cf_handle(Cf::Sys), keys::sys(SysKind::Applied, *group)).map_err(read_error)?;
+        let record =
+            db_snapshot.get_cf(db.cf_handle(Cf::Sys), keys::sys(SysKind::Applied, *group)).map_err(read_error)?;
         let mut out = BytesMut::with_capacity(2 * SNAPSHOT_FRAME_BYTES);
         for range in key_ranges {
             let mut read_options = ReadOptions::default();
@@ -210,8 +232,8 @@ impl GroupRows {
         Ok(record.filter(|_| is_complete).map(Bytes::from))
     }
 
-    /// Receives frames of [`Self::export_frames`] from another node until there are no more. The group itself does not change yet. Blocks until all frames are
-    /// received.
+    /// Receives frames of [`Self::export_frames`] from another node until there are no more. The group itself does not
+    /// change yet. Blocks until all frames are received.
     ///
     /// # Errors
     /// [`StoreError`]: the frames are invalid, or there is no disk space. Nothing is kept then.
@@ -236,7 +258,8 @@ impl GroupRows {
         stager.finish()
     }
 
-    /// Replaces the rows of the group and its applied record. Everything is durable when this returns. Blocks until the data are on disk.
+    /// Replaces the rows of the group and its applied record. Everything is durable when this returns. Blocks until the
+    /// data are on disk.
     ///
     /// # Errors
     /// [`StoreError`]: the process must exit. After the restart it continues with [`Self::resume_install`].
@@ -281,7 +304,8 @@ impl GroupRows {
     pub fn resume_install(&self) -> Result<(), StoreError> {
         let GroupRanges { db, group, .. } = &*self.inner;
         let Some(marker) = self.read_marker()? else { return Ok(()) };
-        let InstallMarker { folder, applied_record, inline_rows } = InstallMarker::decode(&marker).ok_or_else(malformed_error)?;
+        let InstallMarker { folder, applied_record, inline_rows } =
+            InstallMarker::decode(&marker).ok_or_else(malformed_error)?;
         let folder = db.path().join(std::str::from_utf8(folder).map_err(|_| malformed_error())?);
         if !folder.is_dir() {
             return Err(StoreError::Read(
@@ -294,7 +318,8 @@ impl GroupRows {
         self.ingest_tables(&folder, inline_rows, applied_record)
     }
 
-    /// Batch that removes all rows. Empty ranges are skipped, because a range tombstone would slow down the installation of files.
+    /// Batch that removes all rows. Empty ranges are skipped, because a range tombstone would slow down the
+    /// installation of files.
     fn delete_all_batch(&self) -> Result<Batch, StoreError> {
         let GroupRanges { db, key_ranges, .. } = &*self.inner;
         let mut batch = Batch::new();
@@ -308,7 +333,10 @@ impl GroupRows {
     }
 
     fn mark_lists_changed(&self, batch: &mut Batch) {
-        self.inner.buckets.iter().for_each(|bucket| ListKind::ALL.into_iter().for_each(|list| batch.mark_list_changed(list, *bucket)));
+        self.inner
+            .buckets
+            .iter()
+            .for_each(|bucket| ListKind::ALL.into_iter().for_each(|list| batch.mark_list_changed(list, *bucket)));
     }
 
     fn put_final_rows(&self, batch: &mut Batch, inline_rows: &[u8], record: &[u8]) -> Result<(), StoreError> {
@@ -324,19 +352,22 @@ impl GroupRows {
     fn ingest_tables(&self, folder: &Path, inline_rows: &[u8], record: &[u8]) -> Result<(), StoreError> {
         let GroupRanges { db, group, .. } = &*self.inner;
         let write_error = |error: io::Error| StoreError::Write(error.into());
-        let paths = fs::read_dir(folder).and_then(|files| files.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>());
+        let paths =
+            fs::read_dir(folder).and_then(|files| files.map(|file| Ok(file?.path())).collect::<io::Result<Vec<_>>>());
         let paths = paths.map_err(write_error)?;
         for cf in Cf::ALL {
-            let cf_files: Vec<&PathBuf> = paths.iter().filter(|path| path.extension().is_some_and(|kind| kind == cf.name())).collect();
+            let cf_files: Vec<&PathBuf> =
+                paths.iter().filter(|path| path.extension().is_some_and(|kind| kind == cf.name())).collect();
             for files in cf_files.chunks(INGEST_BATCH_TABLES) {
-                // RocksDB moves the files that it installs. So pass it hard links, and keep the original files in case this must be repeated after a
-                // crash.
+                // RocksDB moves the files that it installs. So pass it hard links, and keep the original files in case
+                // this must be repeated after a crash.
                 let links: io::Result<Vec<PathBuf>> = files.iter().map(|path| link_or_copy(path)).collect();
                 db.wait_for_level0_drain(cf);
                 db.check_fault(IoPoint::Ingest, StoreError::Write)?;
                 let mut options = IngestExternalFileOptions::default();
                 options.set_move_files(true);
-                let ingested = db.inner.db.ingest_external_file_cf_opts(db.cf_handle(cf), &options, links.map_err(write_error)?);
+                let ingested =
+                    db.inner.db.ingest_external_file_cf_opts(db.cf_handle(cf), &options, links.map_err(write_error)?);
                 ingested.map_err(|error| StoreError::Write(error.into()))?;
             }
         }
@@ -352,12 +383,18 @@ impl GroupRows {
 }
 
 impl DataDb {
-    /// Waits while a column family has too many level-0 files, because RocksDB would stop all writes. The files of a snapshot stay in level 0 until a
-    /// compaction merges them, because their key ranges overlap those of other groups.
+    /// Waits while a column family has too many level-0 files, because RocksDB would stop all writes. The files of a
+    /// snapshot stay in level 0 until a compaction merges them, because their key ranges overlap those of other groups.
     #[expect(clippy::disallowed_methods, reason = "RocksDB gives no notification when a compaction ends")]
     fn wait_for_level0_drain(&self, cf: Cf) {
-        let level0_files =
-            || self.inner.db.property_int_value_cf(self.cf_handle(cf), "rocksdb.num-files-at-level0").ok().flatten().unwrap_or(0);
+        let level0_files = || {
+            self.inner
+                .db
+                .property_int_value_cf(self.cf_handle(cf), "rocksdb.num-files-at-level0")
+                .ok()
+                .flatten()
+                .unwrap_or(0)
+        };
         let deadline = Instant::now() + INGEST_WAIT_TIMEOUT;
         while level0_files() > INGEST_LEVEL0_FILES_MAX && Instant::now() < deadline {
             thread::sleep(INGEST_POLL_INTERVAL);
@@ -376,7 +413,8 @@ fn link_or_copy(path: &Path) -> io::Result<PathBuf> {
     Ok(link)
 }
 
-/// Marker in the database for a group whose rows are being replaced. It has everything that [`GroupRows::resume_install`] needs besides the table files.
+/// Marker in the database for a group whose rows are being replaced. It has everything that
+/// [`GroupRows::resume_install`] needs besides the table files.
 struct InstallMarker<'a> {
     folder: &'a [u8],
     applied_record: &'a [u8],
@@ -395,8 +433,11 @@ impl<'a> InstallMarker<'a> {
 
     fn decode(mut input: &'a [u8]) -> Option<Self> {
         (input.split_off_first()? == &VERSION).then_some(())?;
-        let marker =
-            Self { folder: read_field(&mut input)?, applied_record: read_field(&mut input)?, inline_rows: read_field(&mut input)? };
+        let marker = Self {
+            folder: read_field(&mut input)?,
+            applied_record: read_field(&mut input)?,
+            inline_rows: read_field(&mut input)?,
+        };
         input.is_empty().then_some(marker)
     }
 }
@@ -421,8 +462,10 @@ struct SnapshotStager<'a> {
 
 impl<'a> SnapshotStager<'a> {
     fn put(&mut self, row: &Row<'_>) -> Result<(), StoreError> {
-        let contains_row = |range: &KeyRange| range.cf == row.cf && range.from.as_slice() <= row.key && row.key < range.to.as_slice();
-        self.range_index += self.group.key_ranges.iter().skip(self.range_index).position(contains_row).ok_or_else(malformed_error)?;
+        let contains_row =
+            |range: &KeyRange| range.cf == row.cf && range.from.as_slice() <= row.key && row.key < range.to.as_slice();
+        self.range_index +=
+            self.group.key_ranges.iter().skip(self.range_index).position(contains_row).ok_or_else(malformed_error)?;
         if self.staged.folder.is_none() && self.staged.inline_rows.len() + row.bytes() > self.group.inline_bytes_max {
             self.spill_to_tables()?;
         }
@@ -444,14 +487,16 @@ impl<'a> SnapshotStager<'a> {
         table.writer.put(row.key, row.value).map_err(|error| StoreError::Write(error.into()))
     }
 
-    /// Begins to write table files, because the snapshot is too large for memory. The rows received so far are written first.
+    /// Begins to write table files, because the snapshot is too large for memory. The rows received so far are written
+    /// first.
     fn spill_to_tables(&mut self) -> Result<(), StoreError> {
         let (db, group) = (&self.group.db, self.group.group);
         let mut names = (0_u32..).map(|suffix| db.path().join(format!("{STAGING_PREFIX}{group}.{suffix}")));
         let path = names.find(|path| !path.exists()).ok_or_else(malformed_error)?;
         fs::create_dir(&path).map_err(|error| StoreError::Write(error.into()))?;
         self.staged.folder = Some(StagingFolder { db: db.clone(), path, bytes: 0, has_marker: false });
-        let (inline_rows, range_index) = (std::mem::take(&mut self.staged.inline_rows), std::mem::take(&mut self.range_index));
+        let (inline_rows, range_index) =
+            (std::mem::take(&mut self.staged.inline_rows), std::mem::take(&mut self.range_index));
         for row in decode_rows(&inline_rows) {
             self.put(&row?)?;
         }
@@ -493,7 +538,9 @@ impl<'a> SnapshotStager<'a> {
         self.finish_table()?;
         if let Some(folder) = &self.staged.folder {
             // Each file was synced when it was completed, but its name was not.
-            let synced = [folder.path.as_path(), self.group.db.path()].into_iter().try_for_each(|path| fs::File::open(path)?.sync_all());
+            let synced = [folder.path.as_path(), self.group.db.path()]
+                .into_iter()
+                .try_for_each(|path| fs::File::open(path)?.sync_all());
             synced.map_err(|error| StoreError::Write(error.into()))?;
             if !can_hard_link(self.group.db.path(), &folder.path) {
                 // In this case RocksDB copies the files when it installs them, so more space is needed.

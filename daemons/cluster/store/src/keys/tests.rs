@@ -30,7 +30,10 @@ fn encodes_the_golden_keys() {
     assert_eq!(golden.lines().collect::<Vec<_>>(), lines);
     let v1 = include_str!("../../testdata/keys/v1/keys.txt");
     let changed: Vec<_> = v1.lines().filter(|line| !golden.lines().any(|l| l == *line)).collect();
-    assert!(matches!(changed[..], [line] if line.starts_with("idx_client_no ")), "format 2 changed one key: {changed:?}");
+    assert!(
+        matches!(changed[..], [line] if line.starts_with("idx_client_no ")),
+        "format 2 changed one key: {changed:?}"
+    );
 }
 
 #[test]
@@ -43,10 +46,16 @@ fn later_index_kinds_match_golden_keys() {
     );
     let tombstone = idx_tombstone(bucket(5), ChannelNumber(7), 9);
     assert_eq!(hex(&tombstone), include_str!("../../testdata/keys/v2/gone.txt").trim());
-    assert_eq!(idx_decode(&tombstone), Some(IdxKey::Tombstone { bucket: bucket(5), channel: ChannelNumber(7), seq: 9 }));
+    assert_eq!(
+        idx_decode(&tombstone),
+        Some(IdxKey::Tombstone { bucket: bucket(5), channel: ChannelNumber(7), seq: 9 })
+    );
     let edited = idx_edited(bucket(5), ChannelNumber(7), 1_789_300_800_000);
     assert_eq!(hex(&edited), include_str!("../../testdata/keys/v2/edited.txt").trim());
-    assert_eq!(idx_decode(&edited), Some(IdxKey::Edited { bucket: bucket(5), channel: ChannelNumber(7), time_ms: 1_789_300_800_000 }));
+    assert_eq!(
+        idx_decode(&edited),
+        Some(IdxKey::Edited { bucket: bucket(5), channel: ChannelNumber(7), time_ms: 1_789_300_800_000 })
+    );
 }
 
 #[test]
@@ -63,7 +72,11 @@ fn keys_round_trip() {
     let hashes = ClientMsgHash { msg_no_hash: 5, payload_hash: 6 };
     let client_key = IdxKey::ClientMsgNo { bucket: bucket(1), channel, hash: hashes };
     assert_eq!(idx_decode(&idx_client_msg_no(bucket(1), channel, hashes)), Some(client_key));
-    assert!(idx_client_msg_no(bucket(1), channel, hashes).starts_with(&idx_client_msg_no_prefix(bucket(1), channel, 5)));
+    assert!(idx_client_msg_no(bucket(1), channel, hashes).starts_with(&idx_client_msg_no_prefix(
+        bucket(1),
+        channel,
+        5
+    )));
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Opens logs after simulated crashes and disk faults. An incomplete end is removed. All other synced data must be there, or the database is refused.
+//! Opens logs after simulated crashes and disk faults. An incomplete end is removed. All other synced data must be
+//! there, or the database is refused.
 
 use std::os::unix::fs::FileExt;
 use std::slice;
@@ -15,8 +16,8 @@ const GROUP: GroupId = GroupId(3);
 /// Sizes of the batches: first within a block, then over several blocks, then small again.
 const BATCH_SIZES: [usize; 12] = [10, 300, 40_000, 100, 0, 7_000, 90_000, 33, 2_000, 1, 500, 60];
 
-/// Writes one synced batch for each size, and copies the files while the database is open, as after a crash. Also returns the end of the log after
-/// each batch.
+/// Writes one synced batch for each size, and copies the files while the database is open, as after a crash. Also
+/// returns the end of the log after each batch.
 fn crash_image(dir: &Path, sizes: &[usize]) -> (PathBuf, Vec<u64>) {
     let (live, copy) = (dir.join("live"), dir.join("crashed"));
     let db = RaftDb::open(&live, &Options::default()).unwrap();
@@ -71,8 +72,8 @@ fn count_entries(folder: &Path, options: &Options) -> Result<usize, OpenError> {
     Ok(entries.len())
 }
 
-/// Copies `folder`, applies `corrupt` to the newest log file, and opens the copy twice. Returns the number of remaining entries, which must be equal
-/// both times.
+/// Copies `folder`, applies `corrupt` to the newest log file, and opens the copy twice. Returns the number of remaining
+/// entries, which must be equal both times.
 fn reopen_after(folder: &Path, corrupt: impl FnOnce(&File)) -> Result<usize, OpenError> {
     let dir = tempfile::tempdir().unwrap();
     copy_folder(folder, dir.path());
@@ -86,17 +87,21 @@ fn complete_batches(batch_ends: &[u64], len: u64) -> usize {
     batch_ends.iter().filter(|end| **end <= len).count() - 1
 }
 
-/// Result of a thorough check after `corrupt` was applied to the newest log file: the offset of an incomplete end, or `Err` with the offset of damage.
+/// Result of a thorough check after `corrupt` was applied to the newest log file: the offset of an incomplete end, or
+/// `Err` with the offset of damage.
 fn check_after(folder: &Path, corrupt: impl FnOnce(&mut Vec<u8>)) -> Option<Result<u64, u64>> {
     let path = newest_wal(folder);
     let original = fs::read(&path).unwrap();
     let mut changed = original.clone();
     corrupt(&mut changed);
     fs::write(&path, &changed).unwrap();
-    let [quick, thorough] =
-        [CheckDepth::Framing, CheckDepth::Checksums].map(|depth| wal::check(slice::from_ref(&path), depth).unwrap().fault);
+    let [quick, thorough] = [CheckDepth::Framing, CheckDepth::Checksums]
+        .map(|depth| wal::check(slice::from_ref(&path), depth).unwrap().fault);
     fs::write(&path, &original).unwrap();
-    assert!(thorough.is_some() || quick.is_none(), "the quick check found a fault that the thorough check missed: {quick:?}");
+    assert!(
+        thorough.is_some() || quick.is_none(),
+        "the quick check found a fault that the thorough check missed: {quick:?}"
+    );
     thorough.map(|fault| match fault {
         WalFault::Torn { position, bytes } => {
             assert_eq!(position.offset + bytes, changed.len() as u64);
@@ -119,16 +124,25 @@ fn truncated_wal_keeps_every_complete_batch() {
     assert_eq!(reopen_after(&folder, |_| ()).unwrap(), BATCH_SIZES.len());
     let around = |at: u64| at.saturating_sub(9)..(at + 9).min(len);
     // Cuts at every byte of the last batches, and around each end of a batch or block.
-    for truncate_at in (last..len).chain(batch_ends.iter().copied().chain((0..len).step_by(32 << 10)).flat_map(around)) {
+    for truncate_at in (last..len).chain(batch_ends.iter().copied().chain((0..len).step_by(32 << 10)).flat_map(around))
+    {
         let valid_len = end_before(&batch_ends, truncate_at);
         let fault = check_after(&folder, |log| log.truncate(usize::try_from(truncate_at).unwrap()));
         // Up to six bytes at the end of a block are padding.
         let padding = (valid_len..truncate_at).all(|at| at % (32 << 10) > (32 << 10) - 7);
         assert_eq!(fault, (!padding).then_some(Ok(valid_len)), "cut at {truncate_at}");
     }
-    for truncate_at in
-        [0, 3, batch_ends[1], batch_ends[2] + 7, batch_ends[3] - 1, batch_ends[6] + 40_000, batch_ends[7], batch_ends[10] + 1, len - 1]
-    {
+    for truncate_at in [
+        0,
+        3,
+        batch_ends[1],
+        batch_ends[2] + 7,
+        batch_ends[3] - 1,
+        batch_ends[6] + 40_000,
+        batch_ends[7],
+        batch_ends[10] + 1,
+        len - 1,
+    ] {
         assert_eq!(
             reopen_after(&folder, |log| log.set_len(truncate_at).unwrap()).unwrap(),
             complete_batches(&batch_ends, truncate_at),
@@ -158,10 +172,14 @@ fn trailing_zeros_are_torn_write_inner_zeros_are_damage() {
             assert_eq!(zeros(from, to), Some(Err(begin)), "zeros {from}..{to}");
         }
     }
-    let fill = |log: &File, from: u64, to: u64| log.write_all_at(&vec![0; usize::try_from(to - from).unwrap()], from).unwrap();
+    let fill =
+        |log: &File, from: u64, to: u64| log.write_all_at(&vec![0; usize::try_from(to - from).unwrap()], from).unwrap();
     assert_eq!(reopen_after(&folder, |log| fill(log, batch_ends[9] + 3, len + 99)).unwrap(), 9);
     // RocksDB alone treats these zeros as padding of the block, and continues after them, in every recovery mode.
-    assert!(matches!(reopen_after(&folder, |log| fill(log, batch_ends[9], batch_ends[10])), Err(OpenError::LogLoss { .. })));
+    assert!(matches!(
+        reopen_after(&folder, |log| fill(log, batch_ends[9], batch_ends[10])),
+        Err(OpenError::LogLoss { .. })
+    ));
 }
 
 #[test]
@@ -188,8 +206,11 @@ fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
     let log = newest_wal(&folder);
     File::options().write(true).open(&log).unwrap().write_all_at(b"x", batch_ends[5] + 20).unwrap();
     let damaged = fs::read(&log).unwrap();
-    let mut options = Options { accepted_loss: format!("{}:1", log.file_name().unwrap().display()), ..Options::default() };
-    let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&folder, &options) else { unreachable!("another place was accepted") };
+    let mut options =
+        Options { accepted_loss: format!("{}:1", log.file_name().unwrap().display()), ..Options::default() };
+    let Err(OpenError::LogLoss { accept_token, .. }) = count_entries(&folder, &options) else {
+        unreachable!("another place was accepted")
+    };
     options.accepted_loss = accept_token;
     assert_eq!(count_entries(&folder, &options).unwrap(), 5, "entries before the damage are kept");
     assert!(RaftDb::is_loss_accepted(&folder, &options) && !RaftDb::is_loss_accepted(&folder, &Options::default()));
@@ -197,14 +218,15 @@ fn corrupt_synced_batch_is_refused_until_loss_is_accepted() {
     assert_eq!(count_entries(&folder, &Options::default()).unwrap(), 5);
 }
 
-/// Creates a log with two files that are both needed: only one column family of the first file was flushed. Also returns the end of each batch in the
-/// first file.
+/// Creates a log with two files that are both needed: only one column family of the first file was flushed. Also
+/// returns the end of each batch in the first file.
 fn image_with_two_wals(dir: &Path) -> (PathBuf, Vec<u64>) {
     let (live, copy) = (dir.join("live"), dir.join("crashed"));
     let db = open(&live, &Options::default()).unwrap();
     let mut synced = WriteOptions::default();
     synced.set_sync(true);
-    let (log, meta_cf) = (db.cf_handle(rocksdb_options::LOG_CF).unwrap(), db.cf_handle(rocksdb_options::RAFT_META_CF).unwrap());
+    let (log, meta_cf) =
+        (db.cf_handle(rocksdb_options::LOG_CF).unwrap(), db.cf_handle(rocksdb_options::RAFT_META_CF).unwrap());
     let mut batch_ends = vec![0];
     for index in 0..8 {
         let mut batch = WriteBatch::default();
@@ -245,7 +267,9 @@ fn missing_or_short_wal_is_refused_until_loss_is_accepted() {
         corrupt(&copy.path().join(first.file_name().unwrap()));
         for start in ["first", "second"] {
             let error = count_entries(copy.path(), &Options::default()).unwrap_err();
-            let OpenError::LogLoss { accept_token, .. } = &error else { unreachable!("{case}, {start} start: {error}") };
+            let OpenError::LogLoss { accept_token, .. } = &error else {
+                unreachable!("{case}, {start} start: {error}")
+            };
             assert_eq!(accept_token, position, "{case}, {start} start: {error}");
         }
         let options = Options { accepted_loss: position.to_owned(), ..Options::default() };
@@ -259,8 +283,11 @@ fn missing_or_short_wal_is_refused_until_loss_is_accepted() {
 fn damaged_table_file_leaves_the_wal_untouched() {
     let dir = tempfile::tempdir().unwrap();
     let (folder, _) = image_with_two_wals(dir.path());
-    let table =
-        fs::read_dir(&folder).unwrap().map(|e| e.unwrap().path()).find(|path| path.extension().is_some_and(|e| e == "sst")).unwrap();
+    let table = fs::read_dir(&folder)
+        .unwrap()
+        .map(|e| e.unwrap().path())
+        .find(|path| path.extension().is_some_and(|e| e == "sst"))
+        .unwrap();
     fs::write(&table, b"no table").unwrap();
     let logs_before: Vec<_> = wal_files(&folder).iter().map(|log| fs::read(log).unwrap()).collect();
     let error = count_entries(&folder, &Options::default()).unwrap_err();

@@ -7,8 +7,8 @@ use std::sync::mpsc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use wk_store::{
-    Batch, Cf, DataDb, Direction, Durability, FaultInjector, GroupId, IoPoint, LogBackend, LogItem, LogWrite, LogWriter, MemoryLog,
-    MetaTag, Options, RaftDb, StoreError, WriterOptions,
+    Batch, Cf, DataDb, Direction, Durability, FaultInjector, GroupId, IoPoint, LogBackend, LogItem, LogWrite,
+    LogWriter, MemoryLog, MetaTag, Options, RaftDb, StoreError, WriterOptions,
 };
 
 /// Fails the next call at the armed [`IoPoint`].
@@ -73,12 +73,17 @@ fn log_reads_report_failures() {
 fn assert_fails_fatally(backend: Arc<dyn LogBackend>, faults: &FailNext, point: IoPoint) {
     let (events, events_rx) = mpsc::sync_channel(1024);
     let fatal_events = events.clone();
-    let options = WriterOptions { on_fatal: Box::new(move |_| assert!(fatal_events.send("fatal").is_ok())), ..WriterOptions::default() };
+    let options = WriterOptions {
+        on_fatal: Box::new(move |_| assert!(fatal_events.send("fatal").is_ok())),
+        ..WriterOptions::default()
+    };
     let writer = LogWriter::start(backend, options).unwrap();
     faults.arm(point);
     let mut write = LogWrite::new(GroupId(1), Durability::Synced);
     write.entries.push((0, Bytes::from_static(b"x")));
-    let done = Box::new(move |result: Result<(), StoreError>| assert!(events.send(if result.is_ok() { "ok" } else { "failed" }).is_ok()));
+    let done = Box::new(move |result: Result<(), StoreError>| {
+        assert!(events.send(if result.is_ok() { "ok" } else { "failed" }).is_ok())
+    });
     writer.try_submit(LogItem { write: write.clone(), done: Some(done) }).unwrap();
     assert_eq!(events_rx.recv().unwrap(), "fatal");
     assert_eq!(events_rx.recv().unwrap(), "failed");

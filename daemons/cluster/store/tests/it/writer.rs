@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use wk_store::{
-    Durability, GroupId, LogBackend, LogBounds, LogItem, LogWrite, LogWriter, MemoryLog, MetaTag, StoreError, SubmitError, WriterOptions,
+    Durability, GroupId, LogBackend, LogBounds, LogItem, LogWrite, LogWriter, MemoryLog, MetaTag, StoreError,
+    SubmitError, WriterOptions,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -58,7 +59,10 @@ impl LogBackend for GatedLog {
 
 fn gated_log() -> (Arc<GatedLog>, mpsc::SyncSender<()>) {
     let (permit, permits) = mpsc::sync_channel(1024);
-    (Arc::new(GatedLog { log: MemoryLog::default(), permits: Mutex::new(permits), batch_sizes: Mutex::default() }), permit)
+    (
+        Arc::new(GatedLog { log: MemoryLog::default(), permits: Mutex::new(permits), batch_sizes: Mutex::default() }),
+        permit,
+    )
 }
 
 #[test]
@@ -101,8 +105,9 @@ fn full_queue_refuses_try_submit_and_blocks_submit() {
     let writer = LogWriter::start(gate, options).unwrap();
     let (done, done_rx) = mpsc::sync_channel(1024);
     // The writer holds at most one batch of two items, and two more fit in the queue. So the fifth item never fits.
-    let refused =
-        (0..5).filter(|index| matches!(writer.try_submit(item(*index, Durability::Synced, Some(done.clone()))), Err(SubmitError::Full(_))));
+    let refused = (0..5).filter(|index| {
+        matches!(writer.try_submit(item(*index, Durability::Synced, Some(done.clone()))), Err(SubmitError::Full(_)))
+    });
     assert!(refused.count() >= 1);
     assert!(writer.stats().refused >= 1);
     let blocked_writer = writer.clone();

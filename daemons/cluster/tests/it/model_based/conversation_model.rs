@@ -71,7 +71,13 @@ impl Model {
     }
 
     /// Raises the positions of a conversation. A missing conversation is created only if `create` is true.
-    pub(super) fn change(&mut self, user: User, channel: Channel, (read, deleted, commands): (u32, u32, u32), create: bool) {
+    pub(super) fn change(
+        &mut self,
+        user: User,
+        channel: Channel,
+        (read, deleted, commands): (u32, u32, u32),
+        create: bool,
+    ) {
         if !create && !self.rows.contains_key(&(user, channel)) {
             return;
         }
@@ -112,7 +118,11 @@ impl Model {
     /// Commands that a user has not acknowledged.
     pub(super) fn unacked_commands(&self, user: User) -> Vec<Position> {
         let user_rows = self.rows.iter().filter(|((uid, _), row)| *uid == user && row.has_commands);
-        user_rows.flat_map(|((_, channel), row)| (row.commands + 1..=self.last_command_seq(*channel)).map(|seq| (*channel, seq))).collect()
+        user_rows
+            .flat_map(|((_, channel), row)| {
+                (row.commands + 1..=self.last_command_seq(*channel)).map(|seq| (*channel, seq))
+            })
+            .collect()
     }
 
     pub(super) fn record_sync(&mut self, user: User, sync: Vec<Position>) {
@@ -124,7 +134,8 @@ impl Model {
     }
 
     pub(super) fn acknowledge(&mut self, user: User, seq: u32) {
-        let (unacked_syncs, acknowledged) = (self.unacked_syncs.entry(user).or_default(), self.acknowledged.entry(user).or_default());
+        let (unacked_syncs, acknowledged) =
+            (self.unacked_syncs.entry(user).or_default(), self.acknowledged.entry(user).or_default());
         let matches_ack = |sync: &Vec<Position>| {
             sync.last().is_some_and(|last| last.1 == seq) || sync.iter().map(|position| position.1).max() == Some(seq)
         };

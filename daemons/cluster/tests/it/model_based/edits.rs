@@ -1,5 +1,5 @@
-//! Tests edits with random sequences of events. The messages and the list of edits must agree with a simple model, for any batch sizes, and
-//! after crashes, compactions and moves to another node.
+//! Tests edits with random sequences of events. The messages and the list of edits must agree with a simple model, for
+//! any batch sizes, and after crashes, compactions and moves to another node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -49,7 +49,8 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         200 => (channel(), any::<bool>()).prop_map(|(c, has_msg_no)| Event::Send(c, has_msg_no)),
         100 => (0..30_usize).prop_map(Event::Resend),
-        400 => (channel(), 1..12_u64, prop_oneof![3 => Just(0), 1 => 1..3_u32], 0..2_u8).prop_map(|(c, seq, versions_behind, r)| Event::Edit(c, seq, versions_behind, r)),
+        400 => (channel(), 1..12_u64, prop_oneof![3 => Just(0), 1 => 1..3_u32], 0..2_u8)
+            .prop_map(|(c, seq, versions_behind, r)| Event::Edit(c, seq, versions_behind, r)),
         30 => (channel(), 0..5_u64).prop_map(|(c, count)| Event::Trim(c, count)),
         50 => (channel(), 1..12_u64).prop_map(|(c, seq)| Event::Delete(c, seq)),
         30 => (-50..50_i64).prop_map(Event::ShiftClock),
@@ -103,7 +104,10 @@ impl Scenario<'_> {
     fn store(&mut self, channel: usize, message: &TestMessage) -> u64 {
         let log = &mut self.logs[channel];
         log.last += 1;
-        log.messages.insert(log.last, ModelMessage { original: message.clone(), payload: message.payload.clone(), edited: None });
+        log.messages.insert(
+            log.last,
+            ModelMessage { original: message.clone(), payload: message.payload.clone(), edited: None },
+        );
         log.last
     }
 
@@ -111,7 +115,8 @@ impl Scenario<'_> {
         match event {
             Event::Send(channel, has_msg_no) => {
                 let sent_index = self.sent.len();
-                let id = i64::try_from(sent_index + 1 + 1000 * usize::try_from(self.run_id).expect("small")).expect("small");
+                let id =
+                    i64::try_from(sent_index + 1 + 1000 * usize::try_from(self.run_id).expect("small")).expect("small");
                 let message = TestMessage::new(
                     id,
                     "u",
@@ -125,12 +130,15 @@ impl Scenario<'_> {
             Event::Resend(sent_index) => {
                 let Some((channel, message, seq)) = self.sent.get(*sent_index).cloned() else { return Ok(()) };
                 self.append(channel, &message);
-                // A trimmed message is stored again as a new one. All others are recognized as duplicates, even after an edit.
+                // A trimmed message is stored again as a new one. All others are recognized as duplicates, even after
+                // an edit.
                 if seq < self.logs[channel].first {
                     self.sent[*sent_index].2 = self.store(channel, &message);
                 }
             }
-            Event::Edit(channel, seq, versions_behind, request) => self.edit(*channel, *seq, *versions_behind, *request),
+            Event::Edit(channel, seq, versions_behind, request) => {
+                self.edit(*channel, *seq, *versions_behind, *request)
+            }
             Event::Trim(channel, count) => {
                 let (id, log) = (self.channel_id(*channel), &mut self.logs[*channel]);
                 log.first = (log.first + count).min(log.last + 1);
@@ -184,8 +192,10 @@ impl Scenario<'_> {
             None => (TestMessage::new(1, "u", "", b"gone"), vec![request_hash]),
         };
         let message = TestMessage { payload: payload.clone(), ..original.clone() };
-        let row =
-            encode_row(now_ms.div_euclid(1000), &encode_with_original_hash(&message.as_record(), Some(hash_payload(&original.payload))));
+        let row = encode_row(
+            now_ms.div_euclid(1000),
+            &encode_with_original_hash(&message.as_record(), Some(hash_payload(&original.payload))),
+        );
         let modeled = log.messages.get_mut(&seq);
         let last = modeled.as_ref().and_then(|modeled| modeled.edited);
         let version = last.map_or(0, |last| last.version);
@@ -195,8 +205,12 @@ impl Scenario<'_> {
             (Some(modeled), _) if expected == version => {
                 log.edited_ms = now_ms.max(log.edited_ms + 1);
                 modeled.payload = payload;
-                modeled.edited =
-                    Some(EditInfo { version: version + 1, time_ms: log.edited_ms, request_hash, change: pb::MessageChange::Unspecified });
+                modeled.edited = Some(EditInfo {
+                    version: version + 1,
+                    time_ms: log.edited_ms,
+                    request_hash,
+                    change: pb::MessageChange::Unspecified,
+                });
                 EditResult::Done { version: version + 1, time_ms: log.edited_ms }
             }
             (_, Some(last)) if expected + 1 == version && last.request_hash == request_hash => {
@@ -223,12 +237,17 @@ impl Scenario<'_> {
         }
         for channel in 0..CHANNELS {
             let (id, log) = (self.channel_id(channel), &self.logs[channel]);
-            let request = pb::ReadRequest { channel: Some(group_channel(&id)), first: 0, last: 0, limit: 1000, newest: false };
+            let request =
+                pb::ReadRequest { channel: Some(group_channel(&id)), first: 0, last: 0, limit: 1000, newest: false };
             let read = read_range(&self.harness.db, &request).expect("messages");
-            let summarize =
-                |row: &StoredMessage<'_>| (row.message_seq, row.message.message_id, row.message.payload.to_vec(), row.last_edit);
-            let stored_message: Vec<_> = StoredMessage::read_all(&read.records).expect("records").iter().map(summarize).collect();
-            let modeled = |(seq, modeled): (&u64, &ModelMessage)| (*seq, modeled.original.id, modeled.payload.clone(), modeled.edited);
+            let summarize = |row: &StoredMessage<'_>| {
+                (row.message_seq, row.message.message_id, row.message.payload.to_vec(), row.last_edit)
+            };
+            let stored_message: Vec<_> =
+                StoredMessage::read_all(&read.records).expect("records").iter().map(summarize).collect();
+            let modeled = |(seq, modeled): (&u64, &ModelMessage)| {
+                (*seq, modeled.original.id, modeled.payload.clone(), modeled.edited)
+            };
             let mut expected: Vec<_> = log.messages.iter().map(modeled).collect();
             prop_assert_eq!(&stored_message, &expected);
 
@@ -247,8 +266,11 @@ impl Scenario<'_> {
                 }
             }
             prop_assert_eq!(listed, expected);
-            let newest = list_edited(&self.harness.db, &pb::EditedRequest { channel: Some(group_channel(&id)), after_ms: 0, limit: 0 })
-                .expect("a time");
+            let newest = list_edited(
+                &self.harness.db,
+                &pb::EditedRequest { channel: Some(group_channel(&id)), after_ms: 0, limit: 0 },
+            )
+            .expect("a time");
             prop_assert_eq!((newest.last_ms, newest.count), (log.edited_ms, 0));
         }
         Ok(())

@@ -1,5 +1,5 @@
-//! Real state machines and a real database, with a log that the test writes. The test chooses the batch sizes, and can simulate a crash,
-//! after which only flushed data remains.
+//! Real state machines and a real database, with a log that the test writes. The test chooses the batch sizes, and can
+//! simulate a crash, after which only flushed data remains.
 
 use std::collections::HashMap;
 
@@ -35,7 +35,8 @@ pub(super) struct Harness {
     pub(super) restores: u32,
 }
 
-/// Time of the first start after a restore, which is later than all messages. The backup was made `BACKUP_AGE_MS` before. Unit: ms.
+/// Time of the first start after a restore, which is later than all messages. The backup was made `BACKUP_AGE_MS`
+/// before. Unit: ms.
 const RESTORE_START_MS: i64 = 10_000_000_000;
 const BACKUP_AGE_MS: i64 = 100_000;
 /// Number of sequences that a quiet channel skips after such a restore.
@@ -50,7 +51,14 @@ pub(super) struct Backup {
 fn machines(db: &DataDb) -> [Box<dyn StateMachine>; 2] {
     let placement = |group| GroupPlacement { group: GroupId(group), shard: 0, shard_count: 1 };
     // Few rows are cached, so that most are read again.
-    let channels = ChannelMachine::new(placement(2), db.clone(), 2, watch::channel(0).0, NewestId::default(), ApplyMetrics::unregistered());
+    let channels = ChannelMachine::new(
+        placement(2),
+        db.clone(),
+        2,
+        watch::channel(0).0,
+        NewestId::default(),
+        ApplyMetrics::unregistered(),
+    );
     [Box::new(SlotStateMachine::new(placement(1), db.clone(), ApplyMetrics::unregistered())), Box::new(channels)]
 }
 
@@ -62,14 +70,19 @@ impl FakeGroup {
     fn apply(&mut self, batch_sizes: &mut impl Iterator<Item = usize>) {
         while self.applied < self.entries.len() {
             let remaining = self.entries.len() - self.applied;
-            let batch: Vec<Entry> = self.entries[self.applied..].iter().take(batch_sizes.next().unwrap_or(remaining)).cloned().collect();
+            let batch: Vec<Entry> =
+                self.entries[self.applied..].iter().take(batch_sizes.next().unwrap_or(remaining)).cloned().collect();
             let index = batch.last().expect("a cut takes something").index;
             self.applied += batch.len();
-            let context = ApplyContext { applied_record: Bytes::copy_from_slice(&index.to_be_bytes()), index, is_replay: false };
+            let context =
+                ApplyContext { applied_record: Bytes::copy_from_slice(&index.to_be_bytes()), index, is_replay: false };
             let indexes: Vec<u64> = batch.iter().map(|entry| entry.index).collect();
             for (index, response) in indexes.into_iter().zip(self.machine.apply(&context, batch).expect("a batch")) {
                 let previous = self.responses.insert(index, response.clone());
-                assert!(previous.is_none_or(|previous| previous == response), "entry {index} has another answer when it is applied again");
+                assert!(
+                    previous.is_none_or(|previous| previous == response),
+                    "entry {index} has another answer when it is applied again"
+                );
             }
         }
     }
@@ -196,7 +209,9 @@ impl Harness {
 
     fn open_crash_image(&self) -> Option<(TempDir, DataDb)> {
         let copy = tempfile::tempdir().ok()?;
-        for file in std::fs::read_dir(self.folder.path()).ok()?.filter_map(Result::ok).filter(|file| file.file_name() != "LOCK") {
+        for file in
+            std::fs::read_dir(self.folder.path()).ok()?.filter_map(Result::ok).filter(|file| file.file_name() != "LOCK")
+        {
             std::fs::copy(file.path(), copy.path().join(file.file_name())).ok()?;
         }
         let db = DataDb::open(copy.path(), &Options::default()).ok()?;

@@ -1,5 +1,5 @@
-//! Tests imports with random sequences of events, while clients write to the same channels. Every response must agree with a simple model.
-//! The events include crashes, repeated requests, moves to another node, and restores of a backup.
+//! Tests imports with random sequences of events, while clients write to the same channels. Every response must agree
+//! with a simple model. The events include crashes, repeated requests, moves to another node, and restores of a backup.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
 use wk_cluster::channel::channel_heads::read_recent;
 use wk_cluster::channel::command::{
-    ChannelResult, Delete, Import, SENDERS_VERSION, StoredAt, Trim, begin_append, decode_imported, encode_delete, encode_import,
-    encode_trims,
+    ChannelResult, Delete, Import, SENDERS_VERSION, StoredAt, Trim, begin_append, decode_imported, encode_delete,
+    encode_import, encode_trims,
 };
 use wk_cluster::error::Refusal;
 use wk_cluster::retention::plan::Planner;
@@ -36,8 +36,8 @@ enum Event {
     Send(usize, usize),
     /// Repeats a message that was sent or imported earlier.
     Resend(usize),
-    /// Fields: channel, the old messages (each with its distance to the previous sequence, and its sender), whether the channel stays
-    /// claimed.
+    /// Fields: channel, the old messages (each with its distance to the previous sequence, and its sender), whether the
+    /// channel stays claimed.
     Import(usize, Vec<(u32, usize)>, bool),
     /// Repeats an earlier import request.
     RepeatImport(usize),
@@ -59,7 +59,8 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         200 => (channel.clone(), user).prop_map(|(c, u)| Event::Send(c, u)),
         100 => (0..30_usize).prop_map(Event::Resend),
-        200 => (channel.clone(), old_messages, any::<bool>()).prop_map(|(c, old_messages, more)| Event::Import(c, old_messages, more)),
+        200 => (channel.clone(), old_messages, any::<bool>())
+            .prop_map(|(c, old_messages, more)| Event::Import(c, old_messages, more)),
         100 => (0..15_usize).prop_map(Event::RepeatImport),
         60 => (channel.clone(), 0..60_u32).prop_map(|(c, count)| Event::Trim(c, count)),
         60 => (channel.clone(), 0..9_usize).prop_map(|(c, position)| Event::Delete(c, position)),
@@ -148,7 +149,13 @@ impl Scenario<'_> {
         let msg_no = if sent_index.is_multiple_of(3) { String::new() } else { format!("no{sent_index}") };
         // Times of old messages sometimes go backwards.
         let timestamp_s = 1000 + 2 * (id % 1000) - id * id % 7;
-        SentMessage { channel, user, message: TestMessage::new(id, &self.uid(user), &msg_no, b"x"), timestamp_s, seq: 0 }
+        SentMessage {
+            channel,
+            user,
+            message: TestMessage::new(id, &self.uid(user), &msg_no, b"x"),
+            timestamp_s,
+            seq: 0,
+        }
     }
 
     /// Sends a message. If it was stored before, `previous_index` is its index in [`Scenario::sent`].
@@ -199,7 +206,8 @@ impl Scenario<'_> {
             for (seq, sent_index) in &request.old_messages {
                 self.sent[*sent_index].seq = *seq;
                 log.put(*seq, &self.sent[*sent_index]);
-                // Clients of the old server may also know newer messages, so the gap after a restore applies to imported channels too.
+                // Clients of the old server may also know newer messages, so the gap after a restore applies to
+                // imported channels too.
                 log.restores = restores;
             }
         } else if let Some((seq, sent_index)) = request.old_messages.last() {
@@ -282,7 +290,10 @@ impl Scenario<'_> {
                 self.harness.restore(&backup);
                 for (log, client_seqs) in self.logs.iter_mut().zip(client_seqs) {
                     log.restores += 1;
-                    prop_assert!(log.last.0 + log.restores * RESTORE_SEQ_GAP >= client_seqs, "a client would miss the next message");
+                    prop_assert!(
+                        log.last.0 + log.restores * RESTORE_SEQ_GAP >= client_seqs,
+                        "a client would miss the next message"
+                    );
                 }
             }
         }
@@ -312,27 +323,41 @@ impl Scenario<'_> {
     fn check_channel(&self, channel: usize) -> Result<(), TestCaseError> {
         let (id, log) = (self.channel_id(channel), &self.logs[channel]);
         for (user, floor) in (0..USERS).zip([0, log.last.0 / 2, log.last.0.saturating_sub(5)]) {
-            let query = pb::HeadOf { channel: Some(group_channel(&id)), uid: self.uid(user), floor, ..Default::default() };
-            let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 }).expect("messages");
-            let (head, records) =
-                (found.channels[0].head.expect("a head"), StoredMessage::read_all(&found.channels[0].records).expect("records"));
-            let rows: Vec<_> = records.iter().map(|row| (row.message_seq, row.message.message_id, row.timestamp_s)).collect();
+            let query =
+                pb::HeadOf { channel: Some(group_channel(&id)), uid: self.uid(user), floor, ..Default::default() };
+            let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
+                .expect("messages");
+            let (head, records) = (
+                found.channels[0].head.expect("a head"),
+                StoredMessage::read_all(&found.channels[0].records).expect("records"),
+            );
+            let rows: Vec<_> =
+                records.iter().map(|row| (row.message_seq, row.message.message_id, row.timestamp_s)).collect();
             let messages_after = |seq: u32| log.messages.range(seq + 1..);
             prop_assert_eq!(
                 rows,
-                messages_after(floor).map(|(seq, (id, _, timestamp_s))| (u64::from(*seq), *id, *timestamp_s)).collect::<Vec<_>>()
+                messages_after(floor)
+                    .map(|(seq, (id, _, timestamp_s))| (u64::from(*seq), *id, *timestamp_s))
+                    .collect::<Vec<_>>()
             );
             prop_assert_eq!((head.last, head.own), (log.last.0, log.last_sent_seqs[user]));
             let floor = floor.max(head.own).max(head.first.saturating_sub(1));
             let unread = head.last.saturating_sub(floor).saturating_sub(head.gone);
-            prop_assert_eq!(usize::try_from(unread).expect("few"), messages_after(floor).count(), "unread of {} in {}", user, id);
+            prop_assert_eq!(
+                usize::try_from(unread).expect("few"),
+                messages_after(floor).count(),
+                "unread of {} in {}",
+                user,
+                id
+            );
         }
         let limits = Limits { count: Some(RETAINED_COUNT as u64), ..Limits::default() };
         let settings = RetentionSettings { by_type: [(2, limits)].into(), ..RetentionSettings::default() };
         let planner = Planner { settings, forced_age_s: None, now_s: 4_000_000_000, cutoff_s: 4_000_000_000 };
         let due = planner.plan_bucket(&self.harness.db, Bucket::for_key(&id)).expect("a bucket");
         let first = due.iter().find(|due| due.channel.id == id).map(|due| due.first_seq);
-        let first_retained = log.messages.keys().rev().nth(RETAINED_COUNT - 1).filter(|seq| **seq > log.first && !log.claimed);
+        let first_retained =
+            log.messages.keys().rev().nth(RETAINED_COUNT - 1).filter(|seq| **seq > log.first && !log.claimed);
         prop_assert_eq!(first, first_retained.map(|seq| u64::from(*seq)), "a limit keeps messages, not sequences");
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Tests trimming and deletion of messages with random sequences of events. Conversations and the detection of duplicates must agree with
-//! the model, for any batch sizes, and after crashes and compactions.
+//! Tests trimming and deletion of messages with random sequences of events. Conversations and the detection of
+//! duplicates must agree with the model, for any batch sizes, and after crashes and compactions.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -91,7 +91,8 @@ impl Scenario<'_> {
 
     fn change_conversation(&mut self, channel: usize, user: usize, change: pb::ConversationChange) {
         let (uid, kinds) = (self.uid(user), pb::Kinds::Chat.into());
-        let change = pb::ConversationChange { uid: uid.clone(), channel: Some(self.channel_ref(channel)), kinds, ..change };
+        let change =
+            pb::ConversationChange { uid: uid.clone(), channel: Some(self.channel_ref(channel)), kinds, ..change };
         let commands = vec![pb::Command { routing_id: uid, change: Some(pb::command::Change::Conversation(change)) }];
         self.harness.propose_metadata(Command { now_ms: 1, request: pb::ProposeRequest { commands } }.encode());
     }
@@ -101,7 +102,8 @@ impl Scenario<'_> {
             Event::Send(channel, user) => {
                 let sent_index = self.sent.len();
                 let msg_no = if sent_index.is_multiple_of(3) { String::new() } else { format!("no{sent_index}") };
-                let id = i64::try_from(sent_index + 1 + 1000 * usize::try_from(self.run_id).expect("small")).expect("small");
+                let id =
+                    i64::try_from(sent_index + 1 + 1000 * usize::try_from(self.run_id).expect("small")).expect("small");
                 let message = TestMessage::new(id, &self.uid(*user), &msg_no, &sent_index.to_be_bytes());
                 self.append(*channel, &message);
                 self.model.send(&self.channel(*channel), &message.from_uid);
@@ -110,7 +112,8 @@ impl Scenario<'_> {
             Event::Resend(sent_index) => {
                 let Some((channel, message, seq)) = self.sent.get(*sent_index).cloned() else { return Ok(()) };
                 self.append(channel, &message);
-                // A trimmed message is stored again as a new one. An individually deleted message is still recognised as a duplicate.
+                // A trimmed message is stored again as a new one. An individually deleted message is still recognised
+                // as a duplicate.
                 if seq < self.first_seqs[channel] {
                     self.model.send(&self.channel(channel), &message.from_uid);
                     self.sent[*sent_index].2 = self.model.last_seq(&self.channel(channel));
@@ -161,10 +164,13 @@ impl Scenario<'_> {
         if self.skip_first_seq_update {
             self.harness.apply(&[]);
             let query = pb::HeadOf { channel: Some(self.channel_ref(channel)), ..Default::default() };
-            let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 }).expect("messages");
+            let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
+                .expect("messages");
             let mut batch = Batch::new();
-            for row in
-                StoredMessage::read_all(&found.channels[0].records).expect("records").iter().filter(|row| row.message_seq < first.into())
+            for row in StoredMessage::read_all(&found.channels[0].records)
+                .expect("records")
+                .iter()
+                .filter(|row| row.message_seq < first.into())
             {
                 let (bucket, number) = (wk_types::Bucket::for_key(&key.id), self.channel_number(&key));
                 batch.delete(Cf::Msg, wk_store::keys::msg(bucket, number, row.message_seq));
@@ -199,7 +205,11 @@ impl Scenario<'_> {
                 .map(|(_, message, _)| (u64::from(*seq), message.id))
         };
         let messages: Vec<(u64, i64)> = seqs.iter().filter(exists).filter_map(id).collect();
-        self.harness.propose_messages(encode_delete(&Delete { channel_type: 2, channel_id: &key.id, messages: messages.clone() }));
+        self.harness.propose_messages(encode_delete(&Delete {
+            channel_type: 2,
+            channel_id: &key.id,
+            messages: messages.clone(),
+        }));
         messages.iter().for_each(|(seq, _)| self.model.delete_message(&key, u32::try_from(*seq).expect("small")));
     }
 
@@ -210,8 +220,9 @@ impl Scenario<'_> {
             let expected = self.model.conversations(&uid);
             for channel in 0..CHANNELS {
                 let key = pb::ConversationKey { uid: uid.clone(), channel: Some(self.channel_ref(channel)) };
-                let row =
-                    wk_cluster::shard::read::conversation(&self.harness.db, &key).expect("a conversation").expect("everybody is a member");
+                let row = wk_cluster::shard::read::conversation(&self.harness.db, &key)
+                    .expect("a conversation")
+                    .expect("everybody is a member");
                 let query = pb::HeadOf {
                     channel: key.channel,
                     uid: uid.clone(),
@@ -219,12 +230,14 @@ impl Scenario<'_> {
                     counted: Some(row.read.max(row.deleted)),
                     ..Default::default()
                 };
-                let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 }).expect("messages");
+                let found = read_recent(&self.harness.db, &pb::RecentRequest { channels: vec![query], limit: 1000 })
+                    .expect("messages");
                 let head = found.channels[0].head.expect("a head");
                 let floor = row.read.max(row.deleted).max(head.own).max(head.first.saturating_sub(1));
                 let unread = head.last.saturating_sub(floor).saturating_sub(head.gone);
                 let records = StoredMessage::read_all(&found.channels[0].records).expect("records");
-                let mut visible_seqs: Vec<u32> = records.iter().map(|row| u32::try_from(row.message_seq).expect("small")).collect();
+                let mut visible_seqs: Vec<u32> =
+                    records.iter().map(|row| u32::try_from(row.message_seq).expect("small")).collect();
                 visible_seqs.reverse();
                 let modeled = expected.iter().find(|modeled| modeled.channel == self.channel(channel));
                 let modeled = modeled.map_or((0, vec![]), |modeled| (modeled.unread, modeled.visible_seqs.clone()));
@@ -247,7 +260,11 @@ fn run_scenario(harness: &Mutex<Harness>, events: &[Event], skip_first_seq_updat
         first_seqs: [1; CHANNELS],
     };
     for (channel, user) in (0..CHANNELS).flat_map(|channel| (0..USERS).map(move |user| (channel, user))) {
-        scenario.change_conversation(channel, user, pb::ConversationChange { how: pb::How::Join.into(), ..Default::default() });
+        scenario.change_conversation(
+            channel,
+            user,
+            pb::ConversationChange { how: pb::How::Join.into(), ..Default::default() },
+        );
         scenario.model.join(&scenario.uid(user), &scenario.channel(channel));
     }
     events.iter().chain([&Event::Apply(vec![7])]).try_for_each(|event| scenario.step(event))
@@ -261,7 +278,8 @@ fn event_sequences() -> impl Strategy<Value = Vec<Event>> {
 fn trims_and_deletes_match_the_model() {
     let harness = Mutex::new(Harness::new());
     let config = ProptestConfig::with_cases(ProptestConfig::default().cases / 2).clone_with_source_file(file!());
-    if let Err(error) = TestRunner::new(config).run(&event_sequences(), |events| run_scenario(&harness, &events, false)) {
+    if let Err(error) = TestRunner::new(config).run(&event_sequences(), |events| run_scenario(&harness, &events, false))
+    {
         panic!("{error}");
     }
 }

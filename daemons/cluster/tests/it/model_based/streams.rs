@@ -1,5 +1,6 @@
-//! Tests stream messages with random sequences of steps. The api repeats events to each new owner of a channel. Saves arrive twice, late or
-//! never, and the cluster daemon crashes. The stored text must always be the result of exactly the events that are recorded as included.
+//! Tests stream messages with random sequences of steps. The api repeats events to each new owner of a channel. Saves
+//! arrive twice, late or never, and the cluster daemon crashes. The stored text must always be the result of exactly
+//! the events that are recorded as included.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -123,7 +124,9 @@ impl Stream {
             let row = pb::EventKey { key: name.clone(), status: status.into(), ..Default::default() };
             match text.get(old.text.len()..) {
                 // The text has ended, so the whole text replaces its pieces.
-                _ if *is_closed && !old.status().is_terminal() => keys.push(pb::EventKey { text: text.clone(), pieces: old.pieces, ..row }),
+                _ if *is_closed && !old.status().is_terminal() => {
+                    keys.push(pb::EventKey { text: text.clone(), pieces: old.pieces, ..row })
+                }
                 Some(suffix) if !*is_closed && !suffix.is_empty() => {
                     keys.extend(stored_row.is_none().then_some(row));
                     pieces.push(pb::EventPiece { key: name, number: old.pieces, text: suffix.to_owned() });
@@ -133,8 +136,14 @@ impl Stream {
         }
         let number = u64::try_from(self.events.len()).expect("few");
         let absorbed = vec![pb::Absorbed { api: API_INCARNATION, number, digest: number }];
-        let events =
-            pb::Events { revision: self.stored.revision + 1, writer: self.incarnation, last_seq: 0, keys, absorbed, omitted: false };
+        let events = pb::Events {
+            revision: self.stored.revision + 1,
+            writer: self.incarnation,
+            last_seq: 0,
+            keys,
+            absorbed,
+            omitted: false,
+        };
         pb::EventsChange { of: Some(stream_ref), events: Some(events), pieces }
     }
 }

@@ -1,5 +1,5 @@
-//! Serializes a connection for a reexec, in which a new gateway program replaces this one in the same process. The code destructures each struct,
-//! so a new field causes a compile error until it is serialized or explicitly ignored.
+//! Serializes a connection for a reexec, in which a new gateway program replaces this one in the same process. The code
+//! destructures each struct, so a new field causes a compile error until it is serialized or explicitly ignored.
 
 use wk_proto::gateway::v1 as pb;
 use wk_types::Bucket;
@@ -13,9 +13,18 @@ use crate::reactor::ws;
 use crate::traffic::{FlowCounters, Traffic};
 
 /// A stage is serialized as its index in this array. Other releases use the same indexes, so add new stages at the end.
-const STAGES: [Stage; 8] =
-    [Stage::Start, Stage::Upgrade, Stage::Detect, Stage::AwaitingConnect, Stage::AwaitingConnack, Stage::Open, Stage::Kicked, Stage::Ended];
-const REGISTRATIONS: [Registration; 3] = [Registration::Unregistered, Registration::OverFdLimit, Registration::Registered];
+const STAGES: [Stage; 8] = [
+    Stage::Start,
+    Stage::Upgrade,
+    Stage::Detect,
+    Stage::AwaitingConnect,
+    Stage::AwaitingConnack,
+    Stage::Open,
+    Stage::Kicked,
+    Stage::Ended,
+];
+const REGISTRATIONS: [Registration; 3] =
+    [Registration::Unregistered, Registration::OverFdLimit, Registration::Registered];
 const TRANSPORTS: [Transport; 4] = [Transport::Tcp, Transport::Ws, Transport::Tls, Transport::Wss];
 
 /// Index of a value in the list of all values.
@@ -28,8 +37,8 @@ fn from_index<T: Copy>(all: &[T], index: u32) -> Option<T> {
 }
 
 impl Conn {
-    /// Serializes the connection, except its TLS session. A connection that has a TLS session is recorded as plain TCP or WebSocket, because its
-    /// pending output is already encrypted. Restoring the session switches it back to TLS.
+    /// Serializes the connection, except its TLS session. A connection that has a TLS session is recorded as plain TCP
+    /// or WebSocket, because its pending output is already encrypted. Restoring the session switches it back to TLS.
     pub(in crate::reactor) fn pack(&self) -> pb::ClientState {
         let Self {
             location,
@@ -203,7 +212,12 @@ mod tests {
             Stage::Kicked => 6,
             Stage::Ended => 7,
         };
-        assert!(STAGES.into_iter().enumerate().all(|(index, s)| stage(s) == index && index_of(&STAGES, &s) as usize == index));
+        assert!(
+            STAGES
+                .into_iter()
+                .enumerate()
+                .all(|(index, s)| stage(s) == index && index_of(&STAGES, &s) as usize == index)
+        );
         let registration = |registration: Registration| match registration {
             Registration::Unregistered => 0,
             Registration::OverFdLimit => 1,

@@ -90,7 +90,9 @@ impl Fixture {
         };
         self.events
             .iter()
-            .filter_map(|e| if let Event::Send(send) = e { Some((payload_seq(send), send.pending.size_bytes)) } else { None })
+            .filter_map(|e| {
+                if let Event::Send(send) = e { Some((payload_seq(send), send.pending.size_bytes)) } else { None }
+            })
             .collect()
     }
 
@@ -142,7 +144,8 @@ fn send(seq: u32, len: usize) -> Vec<u8> {
 
 fn json_send(seq: u32) -> Vec<u8> {
     let bytes = seq.to_be_bytes();
-    format!(r#"{{"method":"send","id":{seq},"params":{{"channelId":"b","channelType":1,"payload":{bytes:?}}}}}"#).into_bytes()
+    format!(r#"{{"method":"send","id":{seq},"params":{{"channelId":"b","channelType":1,"payload":{bytes:?}}}}}"#)
+        .into_bytes()
 }
 
 /// One step of a test after the client's CONNECT.
@@ -177,7 +180,11 @@ fn encode_action(action: &Action, seq: u32) -> Vec<u8> {
         Action::Send(len) => return send(seq, *len),
         Action::Ping => encode::ping(&mut out),
         Action::Recvack => {
-            encode::recvack(&mut out, &Recvack { flags: wk_wire::Flags::NONE, message_id: 1, message_seq: 1 }, Version::V5);
+            encode::recvack(
+                &mut out,
+                &Recvack { flags: wk_wire::Flags::NONE, message_id: 1, message_seq: 1 },
+                Version::V5,
+            );
         }
         Action::Sub => {
             let sub = Sub {
@@ -201,10 +208,11 @@ fn tight_settings() -> Settings {
 }
 
 proptest! {
-    /// SENDs are passed on once, in order and within the limits, and every PING is answered. This holds for any order of frames and responses, and
-    /// however the input is split.
+    /// SENDs are passed on once, in order and within the limits, and every PING is answered. This holds for any order
+    /// of frames and responses, and however the input is split.
     #[test]
-    fn sends_stay_in_order_and_within_limits(actions in prop::collection::vec(action(), 0..120), chunk_len in 1usize..200) {
+    fn sends_stay_in_order_and_within_limits(actions in prop::collection::vec(action(), 0..120),
+        chunk_len in 1usize..200) {
         let mut fixture = Fixture::new(Transport::Tcp, tight_settings());
         fixture.feed(&connect());
         fixture.with_conn(|conn, cx| {
@@ -271,13 +279,15 @@ proptest! {
             fixture.with_conn(|conn, cx| conn.complete_send(size_bytes, cx));
         }
         prop_assert_eq!(fixture.close_request, None);
-        prop_assert_eq!(fixture.sends().into_iter().map(|(n, _)| n).collect::<Vec<_>>(), (0..count).collect::<Vec<_>>());
+        prop_assert_eq!(fixture.sends().into_iter().map(|(n, _)| n).collect::<Vec<_>>(),
+            (0..count).collect::<Vec<_>>());
     }
 
     /// Bytes from outside never cause a panic, and their effect does not depend on how they are split.
     #[test]
     fn garbage_has_the_same_effect_for_any_chunking(
-        prefix in prop_oneof![Just(Vec::new()), Just(connect()), Just(b"{".to_vec()), Just(b"GET / HTTP/1.1\r\n".to_vec()), Just(b"PROXY ".to_vec())],
+        prefix in prop_oneof![Just(Vec::new()), Just(connect()), Just(b"{".to_vec()),
+            Just(b"GET / HTTP/1.1\r\n".to_vec()), Just(b"PROXY ".to_vec())],
         bytes in prop::collection::vec(any::<u8>(), 0..300),
         chunk_len in 1usize..60,
         ws in any::<bool>(),
@@ -305,13 +315,21 @@ fn client_streams() -> Vec<(Transport, Vec<u8>)> {
         Action::Send(4),
     ];
     let frames = |version: u8| -> Vec<Vec<u8>> {
-        std::iter::once(connect_with_version(version)).chain((0..).zip(&actions).map(|(seq, action)| encode_action(action, seq))).collect()
+        std::iter::once(connect_with_version(version))
+            .chain((0..).zip(&actions).map(|(seq, action)| encode_action(action, seq)))
+            .collect()
     };
     let proxy = b"PROXY TCP4 203.0.113.7 10.0.0.1 4000 5100\r\n".to_vec();
     let upgrade = b"GET / HTTP/1.1\r\nHost: h\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
         Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
         .to_vec();
-    let texts = [JSON_CONNECT.to_vec(), br#"{"method":"ping","id":"a b"}"#.to_vec(), json_send(1), b" [] ".to_vec(), json_send(2)];
+    let texts = [
+        JSON_CONNECT.to_vec(),
+        br#"{"method":"ping","id":"a b"}"#.to_vec(),
+        json_send(1),
+        b" [] ".to_vec(),
+        json_send(2),
+    ];
     // Splits each frame into two WebSocket fragments, with a WebSocket PING between them.
     let fragments = |opcode: u8, frames: &[Vec<u8>]| -> Vec<u8> {
         let fragment = |frame: &Vec<u8>| {
@@ -331,7 +349,11 @@ fn client_streams() -> Vec<(Transport, Vec<u8>)> {
 }
 
 /// Feeds `stream` to a connection, with a reexec after the first `split_at` bytes. Returns the events and the output.
-fn run_with_reexec(transport: Transport, stream: &[u8], split_at: usize) -> (Vec<String>, Vec<u8>, Option<CloseRequest>, Stage) {
+fn run_with_reexec(
+    transport: Transport,
+    stream: &[u8],
+    split_at: usize,
+) -> (Vec<String>, Vec<u8>, Option<CloseRequest>, Stage) {
     let mut fixture = Fixture::new(transport, Settings { pending_sends_max: 2, ..Settings::default() });
     let (head, tail) = stream.split_at(split_at);
     fixture.feed(head);
@@ -346,10 +368,16 @@ fn run_with_reexec(transport: Transport, stream: &[u8], split_at: usize) -> (Vec
         fixture.with_conn(|conn, cx| conn.complete_send(size_bytes, cx));
         fixture.simulate_reexec();
     }
-    // Compare only the payload and uid of a SEND, because message ids and generated `client_msg_no` values differ from run to run.
+    // Compare only the payload and uid of a SEND, because message ids and generated `client_msg_no` values differ from
+    // run to run.
     let describe = |event: &Event| match event {
         Event::Send(send) => {
-            format!("{:?}", item::Send::decode(&send.pending.body).map(|item| (item.payload.to_vec(), item.uid.to_owned())).unwrap())
+            format!(
+                "{:?}",
+                item::Send::decode(&send.pending.body)
+                    .map(|item| (item.payload.to_vec(), item.uid.to_owned()))
+                    .unwrap()
+            )
         }
         other => format!("{other:?}"),
     };
@@ -362,14 +390,19 @@ fn reexec_at_any_byte_offset_changes_nothing() {
         let unsplit = run_with_reexec(transport, &stream, 0);
         assert!(unsplit.2.is_none() && unsplit.0.len() >= 3 && !unsplit.1.is_empty(), "{nth}: {unsplit:?}");
         for split_at in 1..=stream.len() {
-            assert_eq!(run_with_reexec(transport, &stream, split_at), unsplit, "conversation {nth} cut after {split_at} bytes");
+            assert_eq!(
+                run_with_reexec(transport, &stream, split_at),
+                unsplit,
+                "conversation {nth} cut after {split_at} bytes"
+            );
         }
     }
 }
 
 #[test]
 fn reading_pauses_at_parked_limit_and_resumes_after_sendack() {
-    let mut fixture = Fixture::new(Transport::Tcp, Settings { parked_bytes_max: 1_000, pending_sends_max: 1, ..Settings::default() });
+    let mut fixture =
+        Fixture::new(Transport::Tcp, Settings { parked_bytes_max: 1_000, pending_sends_max: 1, ..Settings::default() });
     fixture.feed(&connect());
     fixture.complete_login();
     fixture.feed(&send(0, 400));
@@ -393,7 +426,8 @@ fn client_event(kind: &str) -> Vec<u8> {
 #[test]
 fn client_with_event_support_can_subscribe_to_edits() {
     let subscribed_channels = |fixture: &Fixture| {
-        let channel_id = |event: &Event| if let Event::Sub(event) = event { Some(event.sub.channel_id.clone()) } else { None };
+        let channel_id =
+            |event: &Event| if let Event::Sub(event) = event { Some(event.sub.channel_id.clone()) } else { None };
         fixture.events.iter().filter_map(channel_id).collect::<Vec<_>>()
     };
     for (version, supports_events) in [(4, false), (5, true)] {
@@ -404,12 +438,18 @@ fn client_with_event_support_can_subscribe_to_edits() {
         fixture.feed(&[client_event("other"), vec![0xc0, 4, 0, 0, 0, 9]].concat());
         assert_eq!((fixture.close_request, subscribed_channels(&fixture)), (None, vec![]), "version {version}");
         fixture.feed(&client_event("message_updates.enable"));
-        assert_eq!(subscribed_channels(&fixture), if supports_events { vec!["#message_updates"] } else { vec![] }, "version {version}");
+        assert_eq!(
+            subscribed_channels(&fixture),
+            if supports_events { vec!["#message_updates"] } else { vec![] },
+            "version {version}"
+        );
     }
     let mut fixture = Fixture::new(Transport::Tcp, Settings::default());
     fixture.feed(br#"{"method":"connect","id":1,"params":{"uid":"ann"}}"#);
     fixture.complete_login();
-    fixture.feed(br#"{"method":"event","params":{"type":"other"}}{"method":"event","params":{"type":"message_updates.enable"}}"#);
+    fixture.feed(
+        br#"{"method":"event","params":{"type":"other"}}{"method":"event","params":{"type":"message_updates.enable"}}"#,
+    );
     assert_eq!((subscribed_channels(&fixture), fixture.out.is_empty()), (vec!["#message_updates".to_owned()], true));
 }
 
@@ -418,14 +458,19 @@ fn json_send_without_client_msg_no_gets_a_random_one() {
     let mut fixture = Fixture::new(Transport::Tcp, Settings { pending_sends_max: 2, ..Settings::default() });
     fixture.feed(br#"{"method":"connect","id":1,"params":{"uid":"ann"}}"#);
     fixture.complete_login();
-    let with_msg_no = br#"{"method":"send","id":3,"params":{"channelId":"b","channelType":1,"payload":"aGk=","clientMsgNo":"mine"}}"#;
+    let with_msg_no =
+        br#"{"method":"send","id":3,"params":{"channelId":"b","channelType":1,"payload":"aGk=","clientMsgNo":"mine"}}"#;
     fixture.feed(&[json_send(1), with_msg_no.to_vec(), json_send(2)].concat());
     fixture.with_conn(|conn, cx| conn.complete_send(1, cx));
     let msg_nos: Vec<String> = fixture
         .events
         .iter()
         .filter_map(|e| {
-            if let Event::Send(send) = e { Some(item::Send::decode(&send.pending.body).unwrap().client_msg_no.to_owned()) } else { None }
+            if let Event::Send(send) = e {
+                Some(item::Send::decode(&send.pending.body).unwrap().client_msg_no.to_owned())
+            } else {
+                None
+            }
         })
         .collect();
     let [first, second, parked] = &msg_nos[..] else { panic!("{msg_nos:?}") };
@@ -467,8 +512,8 @@ fn fragmented_json_message_is_limited_in_size() {
     assert!(String::from_utf8_lossy(&fixture.out).contains("-32600"));
 }
 
-/// Fires the timers of an idle connection until it ends, and replies to each output with `reply`. Returns each output with its time, and the time of
-/// the end. Unit: s.
+/// Fires the timers of an idle connection until it ends, and replies to each output with `reply`. Returns each output
+/// with its time, and the time of the end. Unit: s.
 fn run_until_idle_close(mut fixture: Fixture, reply: &[u8]) -> (Vec<(u64, Vec<u8>)>, u64) {
     let mut outputs = Vec::new();
     while fixture.close_request.is_none() {
@@ -483,7 +528,8 @@ fn run_until_idle_close(mut fixture: Fixture, reply: &[u8]) -> (Vec<(u64, Vec<u8
     (outputs, fixture.now_ms / 1000)
 }
 
-/// The PINGs stop proxies from closing an idle connection after a minute. The client's PONGs do not extend the gateway's own idle timeout.
+/// The PINGs stop proxies from closing an idle connection after a minute. The client's PONGs do not extend the
+/// gateway's own idle timeout.
 #[test]
 fn idle_websocket_is_pinged_every_30_s_until_idle_timeout() {
     let mut fixture = upgraded_fixture();
@@ -560,7 +606,10 @@ fn second_connect_gets_an_error() {
     fixture.complete_login();
     assert_eq!((fixture.out.len(), fixture.close_request), (0, None));
     fixture.feed(JSON_CONNECT);
-    assert!(String::from_utf8_lossy(&fixture.out).contains(r#""id":1,"error":{"code":-32600,"message":"connected already"}"#));
+    assert!(
+        String::from_utf8_lossy(&fixture.out)
+            .contains(r#""id":1,"error":{"code":-32600,"message":"connected already"}"#)
+    );
     assert_eq!(fixture.close_request, None);
 }
 

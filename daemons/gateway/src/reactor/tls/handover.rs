@@ -1,5 +1,5 @@
-//! Hands TLS sessions over to a new gateway program in the same process. rustls exports their keys, and from then on [`RecordLayer`] encrypts and
-//! decrypts their records.
+//! Hands TLS sessions over to a new gateway program in the same process. rustls exports their keys, and from then on
+//! [`RecordLayer`] encrypts and decrypts their records.
 
 use bytes::Bytes;
 use wk_proto::gateway::v1 as pb;
@@ -13,8 +13,9 @@ use crate::reactor::tls_record::RecordLayer;
 use crate::reactor::ws;
 
 impl Reactor {
-    /// Encrypts the pending output of all TLS connections, so that the new program can send it without the session. Then detaches the sessions from
-    /// rustls. If that is impossible, for example during a handshake, the connection is closed. Returns the number of closed connections.
+    /// Encrypts the pending output of all TLS connections, so that the new program can send it without the session.
+    /// Then detaches the sessions from rustls. If that is impossible, for example during a handshake, the connection is
+    /// closed. Returns the number of closed connections.
     pub(in crate::reactor) fn detach_tls_sessions(&mut self) -> usize {
         let tls_slots = self.slots.iter().filter(|(_, slot)| slot.conn.tls.is_some());
         let tls_slots: Vec<(usize, bool)> = tls_slots.map(|(index, slot)| (index, slot.closing.is_none())).collect();
@@ -48,8 +49,8 @@ impl Slot {
         self.conn.tls.is_some()
     }
 
-    /// Serializes the TLS session, unless the connection is ending. Also appends encrypted records to `output` that close the connection. They are a
-    /// fallback: the new program sends them only if it cannot restore the session.
+    /// Serializes the TLS session, unless the connection is ending. Also appends encrypted records to `output` that
+    /// close the connection. They are a fallback: the new program sends them only if it cannot restore the session.
     pub(in crate::reactor) fn pack_tls_session(&self, output: &mut Vec<u8>) -> Option<pb::TlsState> {
         let tls = self.conn.tls.as_ref().filter(|_| self.closing.is_none())?;
         let mut close_frame = Vec::new();
@@ -61,7 +62,8 @@ impl Slot {
 }
 
 impl Conn {
-    /// Restores the TLS session and moves `output` into it. Returns false if there is no session, or if this program does not support its cipher.
+    /// Restores the TLS session and moves `output` into it. Returns false if there is no session, or if this program
+    /// does not support its cipher.
     pub(in crate::reactor) fn restore_tls(&mut self, session: Option<&pb::TlsState>, output: &mut Vec<u8>) -> bool {
         let Some(tls) = session.and_then(|session| Tls::unpack(session, output)) else { return false };
         self.transport = if self.transport.is_ws() { Transport::Wss } else { Transport::Tls };
@@ -79,8 +81,8 @@ impl Tls {
         succeeded
     }
 
-    /// Converts the session to [`RecordLayer`], so that another program can continue with it. `None`: its handshake is not done, or its keys are
-    /// being changed.
+    /// Converts the session to [`RecordLayer`], so that another program can continue with it. `None`: its handshake is
+    /// not done, or its keys are being changed.
     pub(super) fn detach_from_rustls(self) -> Option<Self> {
         let record_layer = match self.session {
             Session::Rustls(session) => {
@@ -92,8 +94,9 @@ impl Tls {
         Some(Self { session: Session::Detached(record_layer), ..self })
     }
 
-    /// Serializes the session, without its pending output. Also appends `close_frame` and a `close_notify` alert to `output`, encrypted. If the new
-    /// program can restore the session, it discards these closing records. Otherwise it sends them. In both cases no record number is sent twice.
+    /// Serializes the session, without its pending output. Also appends `close_frame` and a `close_notify` alert to
+    /// `output`, encrypted. If the new program can restore the session, it discards these closing records. Otherwise it
+    /// sends them. In both cases no record number is sent twice.
     pub(super) fn pack(&self, close_frame: &[u8], output: &mut Vec<u8>) -> Option<pb::TlsState> {
         let Session::Detached(record_layer) = &self.session else { return None };
         let (len_before, mut fallback) = (output.len(), record_layer.clone());
@@ -104,8 +107,8 @@ impl Tls {
         Some(pb::TlsState { input: Bytes::copy_from_slice(&self.input), closing_bytes, ..record_layer.pack() })
     }
 
-    /// Restores a session from the previous program, and moves `output` into it without the closing records. Returns `None` if this program does not
-    /// support the session. Then `output` is unchanged.
+    /// Restores a session from the previous program, and moves `output` into it without the closing records. Returns
+    /// `None` if this program does not support the session. Then `output` is unchanged.
     pub(super) fn unpack(state: &pb::TlsState, output: &mut Vec<u8>) -> Option<Self> {
         let session = Session::Detached(Box::new(RecordLayer::unpack(state)?));
         output.truncate(output.len().checked_sub(usize::try_from(state.closing_bytes).ok()?)?);

@@ -28,7 +28,8 @@ impl Fixture {
         let (chain, key) = cert_authority.issue().unwrap();
         let file = dir.path().join("both.pem");
         std::fs::write(&file, chain + &key).unwrap();
-        let certificates = Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_rpc::clock::unix_s());
+        let certificates =
+            Certificates::open(CertFiles { certificate: file.clone(), key: file }, wk_rpc::clock::unix_s());
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(cert_authority.pem().as_bytes()).unwrap()).unwrap();
         Self { tls_configs: TlsConfigs::new(&certificates), roots, _dir: dir }
@@ -43,8 +44,13 @@ impl Fixture {
         self.client_with_provider(CryptoProvider { cipher_suites: vec![suite], ..default_provider() }, suite.version())
     }
 
-    fn client_with_provider(&self, provider: CryptoProvider, version: &'static SupportedProtocolVersion) -> ClientConnection {
-        let builder = ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&[version]).unwrap();
+    fn client_with_provider(
+        &self,
+        provider: CryptoProvider,
+        version: &'static SupportedProtocolVersion,
+    ) -> ClientConnection {
+        let builder =
+            ClientConfig::builder_with_provider(Arc::new(provider)).with_protocol_versions(&[version]).unwrap();
         let config = builder.with_root_certificates(self.roots.clone()).with_no_client_auth();
         ClientConnection::new(Arc::new(config), ServerName::try_from("localhost").unwrap()).unwrap()
     }
@@ -54,8 +60,8 @@ impl Fixture {
     }
 }
 
-/// Passes bytes between client and server until neither has anything to send. The server gets them in pieces of `chunk_len` bytes. Returns the plaintext
-/// that the server received.
+/// Passes bytes between client and server until neither has anything to send. The server gets them in pieces of
+/// `chunk_len` bytes. Returns the plaintext that the server received.
 fn pump(client: &mut ClientConnection, server: &mut Tls, chunk_len: usize) -> Result<Vec<u8>, CloseRequest> {
     let (mut received, mut scratch) = (Vec::new(), Vec::new());
     loop {
@@ -102,7 +108,11 @@ fn tls12_and_tls13_round_trip_for_any_chunking() {
             let ciphertext = server.encrypt(&payload).unwrap();
             assert!(ciphertext.len() > payload.len() && ciphertext.len() < payload.len() + 4 * RECORD_OVERHEAD_BYTES);
             assert_eq!(client_decrypt(&mut client, &ciphertext), payload);
-            assert_eq!((server.input.capacity(), server.output.capacity()), (0, 0), "an idle connection has no buffers");
+            assert_eq!(
+                (server.input.capacity(), server.output.capacity()),
+                (0, 0),
+                "an idle connection has no buffers"
+            );
         }
     }
 }
@@ -145,7 +155,8 @@ fn session_survives_reexec_at_any_byte_offset() {
         while split_at <= len {
             let (mut client, mut server) = (fixture.client_with_suite(suite), fixture.server());
             pump(&mut client, &mut server, usize::MAX).unwrap();
-            // Three reexecs: the first one detaches the session from rustls, and the others pass on the detached session.
+            // Three reexecs: the first one detaches the session from rustls, and the others pass on the detached
+            // session.
             for _ in 0..3 {
                 client.writer().write_all(b"how ").unwrap();
                 client.writer().write_all(b"are you?").unwrap();
@@ -182,7 +193,11 @@ fn restored_session_carries_large_data_and_closes_cleanly() {
             let ciphertext = server.encrypt(&payload).unwrap();
             assert!(ciphertext.len() > payload.len() && ciphertext.len() < payload.len() + 4 * RECORD_OVERHEAD_BYTES);
             assert_eq!(client_decrypt(&mut client, &ciphertext), payload);
-            assert_eq!((server.input.capacity(), server.output.capacity()), (0, 0), "an idle connection has no buffers");
+            assert_eq!(
+                (server.input.capacity(), server.output.capacity()),
+                (0, 0),
+                "an idle connection has no buffers"
+            );
         }
         client.send_close_notify();
         assert_eq!(pump(&mut client, &mut server, usize::MAX), Err(CloseRequest::after_flush(CloseReason::PeerClosed)));
@@ -208,7 +223,9 @@ fn key_update_survives_reexec_only_if_rustls_responded() {
     client.refresh_traffic_keys().unwrap();
     assert_eq!(pump(&mut client, &mut server, usize::MAX), Err(CloseRequest::TLS));
     let ciphertext = server.encrypt(&[]).unwrap();
-    assert!(client_decrypt(&mut client, &ciphertext).is_empty() && client.process_new_packets().unwrap().peer_has_closed());
+    assert!(
+        client_decrypt(&mut client, &ciphertext).is_empty() && client.process_new_packets().unwrap().peer_has_closed()
+    );
     for responded in [false, true] {
         let (mut client, mut server) = (fixture.client(&rustls::version::TLS13), fixture.server());
         pump(&mut client, &mut server, usize::MAX).unwrap();
@@ -240,7 +257,9 @@ fn restored_session_rejects_any_corrupted_byte() {
             let mut server = Tls::unpack(&state, &mut output).unwrap();
             let mut changed = sent.clone();
             changed[offset] ^= 1;
-            let result = server.receive(&changed, &mut Vec::new(), |plaintext| panic!("{plaintext:?} was taken, byte {offset} is another"));
+            let result = server.receive(&changed, &mut Vec::new(), |plaintext| {
+                panic!("{plaintext:?} was taken, byte {offset} is another")
+            });
             let response = server.encrypt(&[]).unwrap();
             match result {
                 // The changed byte has increased the record length, so the server waits for more bytes.
@@ -294,9 +313,11 @@ fn garbage_gets_an_alert_and_input_is_bounded() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// If a client changes any of its bytes, the server returns an error or waits. It never panics, and never returns plaintext that was not sent.
+    /// If a client changes any of its bytes, the server returns an error or waits. It never panics, and never returns
+    /// plaintext that was not sent.
     #[test]
-    fn corrupted_byte_never_panics_or_yields_wrong_plaintext(offset in 0usize..4000, new_byte in any::<u8>(), chunk_len in 1usize..600, tls13 in any::<bool>()) {
+    fn corrupted_byte_never_panics_or_yields_wrong_plaintext(offset in 0usize..4000, new_byte in any::<u8>(),
+        chunk_len in 1usize..600, tls13 in any::<bool>()) {
         thread_local!(static FIXTURE: Fixture = Fixture::new());
         FIXTURE.with(|fixture| {
             let version = if tls13 { &rustls::version::TLS13 } else { &rustls::version::TLS12 };

@@ -104,8 +104,12 @@ fn rejects_invalid_client_frames() {
 
 #[test]
 fn headers_use_the_shortest_length_encoding() {
-    for (len, header) in [(0, vec![0x82, 0]), (125, vec![0x82, 125]), (126, vec![0x82, 126, 0, 126]), (65_535, vec![0x82, 126, 0xff, 0xff])]
-    {
+    for (len, header) in [
+        (0, vec![0x82, 0]),
+        (125, vec![0x82, 125]),
+        (126, vec![0x82, 126, 0, 126]),
+        (65_535, vec![0x82, 126, 0xff, 0xff]),
+    ] {
         let mut out = Vec::new();
         write_header(&mut out, Opcode::Binary, len);
         assert_eq!(out, header);
@@ -136,7 +140,8 @@ fn fuzz_corpus_replays() {
 proptest! {
     #[test]
     fn messages_decode_for_any_chunking(
-        messages in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..300), any::<[u8; 4]>(), 1usize..5), 0..8),
+        messages in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..300), any::<[u8; 4]>(), 1usize..5),
+            0..8),
         chunk_len in 1usize..40,
     ) {
         let mut stream = Vec::new();

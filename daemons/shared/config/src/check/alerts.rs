@@ -20,17 +20,25 @@ fn receiver_errors<'a>(receiver: &'a AlertReceiver, previous: &[AlertReceiver]) 
         _ => (!receiver.secret.is_empty()).then_some("nothing: this kind of receiver has its secret in url"),
     };
     let bad_to = match (kind, receiver.to.as_slice()) {
-        (AlertKind::Mail, to) if to.is_empty() || !to.iter().all(|to| is_mailbox(to)) => Some("addresses such as ops@example.com"),
+        (AlertKind::Mail, to) if to.is_empty() || !to.iter().all(|to| is_mailbox(to)) => {
+            Some("addresses such as ops@example.com")
+        }
         (AlertKind::Mail, _) | (_, []) => None,
         _ => Some("nothing: it is for mail, whose url begins with smtps://"),
     };
     // Never show the URL, because anybody who knows it can post to the chat.
     let masked_url = if url.is_empty() { "" } else { "***" };
     let to = receiver.to.first().map_or("", String::as_str);
-    let bad_from = (!receiver.from.is_empty() && !is_mailbox(&receiver.from)).then_some("an address such as node@example.com");
+    let bad_from =
+        (!receiver.from.is_empty() && !is_mailbox(&receiver.from)).then_some("an address such as node@example.com");
+    let other_errors = [
+        ("url", masked_url, bad_url),
+        ("secret", "***", bad_secret),
+        ("to", to, bad_to),
+        ("from", receiver.from.as_str(), bad_from),
+    ];
     let other_errors =
-        [("url", masked_url, bad_url), ("secret", "***", bad_secret), ("to", to, bad_to), ("from", receiver.from.as_str(), bad_from)];
-    let other_errors = other_errors.into_iter().filter_map(|(key, value, allowed)| Some((key, value, allowed?.to_owned())));
+        other_errors.into_iter().filter_map(|(key, value, allowed)| Some((key, value, allowed?.to_owned())));
     bad_name.map(|allowed| ("name", receiver.name.as_str(), allowed)).into_iter().chain(other_errors).collect()
 }
 
@@ -40,7 +48,8 @@ fn check_http_url(url: &str) -> Option<&'static str> {
     (!is_valid).then_some("http://… or https://…, or smtps://user:password@host for mail")
 }
 
-/// Roughly checks the form of the URL, and returns the expected form if it is wrong. The api daemon parses it completely.
+/// Roughly checks the form of the URL, and returns the expected form if it is wrong. The api daemon parses it
+/// completely.
 fn check_smtp_url(url: &str) -> Option<&'static str> {
     let lower = url.to_ascii_lowercase();
     let Some((scheme @ ("smtp" | "smtps"), rest)) = lower.split_once("://") else {

@@ -47,7 +47,8 @@ pub(super) fn check_items<T>(
     }
 }
 
-/// If the name is invalid, returns a description of valid names. `kind` is the kind of item, and `used_names` has the names of the earlier items.
+/// If the name is invalid, returns a description of valid names. `kind` is the kind of item, and `used_names` has the
+/// names of the earlier items.
 pub(super) fn check_name<'a>(name: &str, kind: &str, mut used_names: impl Iterator<Item = &'a str>) -> Option<String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
     if name.is_empty() {
@@ -83,14 +84,17 @@ pub(super) fn check_secrets(secrets: &[Secret]) -> Option<&'static str> {
         return Some("one secret, or two while it is being changed");
     }
     let has_invalid = secrets.iter().any(|secret| signing::decode_key(secret).is_none());
-    has_invalid.then_some("whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl rand -base64 24)` makes one")
+    has_invalid
+        .then_some("whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl rand -base64 24)` makes one")
 }
 
 /// Roughly checks the form of the URL. The api daemon parses it completely.
 fn is_endpoint_url(url: &str) -> bool {
     match url.split_once("://") {
         Some(("http" | "https", rest)) => !rest.is_empty() && !rest.starts_with(['/', ':', '?', '#']),
-        Some(("grpc", rest)) => rest.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()),
+        Some(("grpc", rest)) => {
+            rest.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
+        }
         _ => false,
     }
 }

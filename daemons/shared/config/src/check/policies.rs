@@ -50,7 +50,8 @@ pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
             if is_satisfied || is_refused(high.0) || is_refused(low.0) {
                 continue;
             }
-            let (key, relation, other) = if source(low.0).is_some() { (low, low_relation, high) } else { (high, high_relation, low) };
+            let (key, relation, other) =
+                if source(low.0).is_some() { (low, low_relation, high) } else { (high, high_relation, low) };
             let default_suffix = if source(other.0).is_some() { "" } else { " by default" };
             problems.push(Problem {
                 component: component_for_key("supervisor"),

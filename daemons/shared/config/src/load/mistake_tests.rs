@@ -25,8 +25,14 @@ fn load_bytes(bytes: &[u8]) -> Result<LoadedConfig, ConfigError> {
 #[test]
 fn misplaced_key_gets_a_hint() {
     for (text, expected) in [
-        ("external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n", "unknown key: ip (w.yaml:2), it belongs to external in line 1: indent it"),
-        ("external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n", "unknown key: tcpAddr (w.yaml:3), it belongs to external in line 1: indent it"),
+        (
+            "external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n",
+            "unknown key: ip (w.yaml:2), it belongs to external in line 1: indent it",
+        ),
+        (
+            "external:\nip: 1.2.3.4\ntcpAddr: 1.2.3.4:5\n",
+            "unknown key: tcpAddr (w.yaml:3), it belongs to external in line 1: indent it",
+        ),
         (
             "external:\nwsAddr: 127.0.0.1:5\n",
             "wsAddr (w.yaml:2) follows external in line 1 but is not in it: indent it if it belongs there",
@@ -35,16 +41,23 @@ fn misplaced_key_gets_a_hint() {
             "external:\n  webhook:\n    httpAddr: http://x\n",
             "unknown key: external.webhook.httpAddr (w.yaml:3), webhook must not be indented: webhook.httpAddr",
         ),
-        ("manager:\n  managerToken: x\n", "unknown key: manager.managerToken (w.yaml:2), managerToken must not be indented"),
+        (
+            "manager:\n  managerToken: x\n",
+            "unknown key: manager.managerToken (w.yaml:2), managerToken must not be indented",
+        ),
         ("tcpAddr: 1.2.3.4:5\n", "unknown key: tcpAddr (w.yaml:1), did you mean external.tcpAddr or intranet.tcpAddr?"),
         ("gateway:\n  frameBytes: 1MB\n", "expected a known key, did you mean limits.frameBytes? (w.yaml:2)"),
         (
             "external: 1.2.3.4\n",
-            "unknown key: external (w.yaml:1), it is a section: write its keys below it, indented, each as `key: value`",
+            "unknown key: external (w.yaml:1), it is a section: write its keys below it, indented, each as `key: \
+             value`",
         ),
         ("addr:\n  host: x\n", "unknown key: addr.host (w.yaml:2), addr takes a value and no keys"),
         ("tokenAuth: true\n", "did you mean tokenAuthOn?"),
-        ("webhooks:\n  httpAddr: http://x\n", "unknown key: webhooks.httpAddr (w.yaml:2), did you mean webhook.httpAddr?"),
+        (
+            "webhooks:\n  httpAddr: http://x\n",
+            "unknown key: webhooks.httpAddr (w.yaml:2), did you mean webhook.httpAddr?",
+        ),
     ] {
         let output = diagnostics(text);
         assert!(output.contains(expected), "{text}{output}");
@@ -77,7 +90,8 @@ fn typos_are_reported_with_other_problems() {
     }
 }
 
-/// YAML accepts these lines, but misreads them: as a continuation of the previous line, as a different key, or as a value that contains quotes.
+/// YAML accepts these lines, but misreads them: as a continuation of the previous line, as a different key, or as a
+/// value that contains quotes.
 #[test]
 fn reports_typos_that_parse_as_valid_yaml() {
     for (text, expected) in [
@@ -87,7 +101,8 @@ fn reports_typos_that_parse_as_valid_yaml() {
         ("rootDir: “/data”\n", "write `rootDir: \"/data\"` (w.yaml:1)"),
         (
             "tokenAuthOn: “true”\n",
-            "expected true or false; “ (U+201C) in place of \", ” (U+201D) in place of \"; write `tokenAuthOn: \"true\"` (w.yaml:1)",
+            "expected true or false; “ (U+201C) in place of \", ” (U+201D) in place of \"; write \
+             `tokenAuthOn: \"true\"` (w.yaml:1)",
         ),
         ("connIdleTime: ５m\n", "write `connIdleTime: 5m` (w.yaml:1)"),
     ] {
@@ -101,11 +116,17 @@ fn reads_detected_or_declared_encoding() {
     let text = "# 数据\nrootDir: /数据\n";
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let with_coding_line = format!("# coding: gbk\n{text}");
-    for bytes in [text.as_bytes(), &[b"\xef\xbb\xbf", text.as_bytes()].concat(), &utf16, &GB18030.encode(&with_coding_line).0] {
+    for bytes in
+        [text.as_bytes(), &[b"\xef\xbb\xbf", text.as_bytes()].concat(), &utf16, &GB18030.encode(&with_coding_line).0]
+    {
         assert_eq!(load_bytes(bytes).unwrap().config.root_dir, "/数据");
     }
     assert_eq!(
-        load_bytes(&GB18030.encode("mode: release # 运行模式：联通\n# 端口\naddr: 127.0.0.1:7\n").0).unwrap().config.addr.port(),
+        load_bytes(&GB18030.encode("mode: release # 运行模式：联通\n# 端口\naddr: 127.0.0.1:7\n").0)
+            .unwrap()
+            .config
+            .addr
+            .port(),
         7,
         "comments only"
     );
@@ -114,7 +135,10 @@ fn reads_detected_or_declared_encoding() {
 #[test]
 fn yaml_error_includes_advice() {
     for (text, expected) in [
-        ("external:\n  ip: 1.2.3.4\n   tcpAddr: 1.2.3.4:5\n", "in `tcpAddr: 1.2.3.4:5`; begin all keys of a section in the same column"),
+        (
+            "external:\n  ip: 1.2.3.4\n   tcpAddr: 1.2.3.4:5\n",
+            "in `tcpAddr: 1.2.3.4:5`; begin all keys of a section in the same column",
+        ),
         ("managerToken: @abc\n", "; put the value in quotes (w.yaml:1)"),
         ("rootDir: \"C:\\data\"\n", "in `rootDir: \"C:\\data\"`; put the value in single quotes"),
         ("mode: \"release\naddr: x\n", "end the value with the quote that it begins with"),
@@ -134,12 +158,16 @@ fn rejects_non_utf8_env_var() {
 
 #[test]
 fn unknown_encoding_error_names_the_line() {
-    let error = load_bytes(&GB18030.encode("# 数据\nmode: debug # 模式\nrootDir: /数据\nmanagerToken: 密\n").0).unwrap_err();
+    let error =
+        load_bytes(&GB18030.encode("# 数据\nmode: debug # 模式\nrootDir: /数据\nmanagerToken: 密\n").0).unwrap_err();
     let sources: Vec<_> = error.problems.iter().map(|p| p.source.as_str()).collect();
     assert_eq!(sources, ["w.yaml:3", "w.yaml:4"], "{error}");
     assert!(error.to_string().contains("`rootDir: /数据` as gb18030") && !error.to_string().contains('密'), "{error}");
     let error = load_bytes(&WINDOWS_1252.encode("webhook:\n  focusEvents:\n    - a\n    - café\n").0).unwrap_err();
-    assert!(error.to_string().contains("`- café` as windows-1252") && error.problems[0].source == "w.yaml:4", "{error}");
+    assert!(
+        error.to_string().contains("`- café` as windows-1252") && error.problems[0].source == "w.yaml:4",
+        "{error}"
+    );
     let error = load_bytes(&GB18030.encode("# 数据\ntokenAuthOn：true\n").0).unwrap_err();
     assert!(error.to_string().contains("`tokenAuthOn：true` as gb18030"), "{error}");
     assert!(load_bytes(&vec![b'#'; FILE_BYTES_MAX + 1]).unwrap_err().to_string().contains("larger than 1 MB"));
@@ -157,9 +185,8 @@ fn list_items_with_spaces_survive_json() {
 
 #[test]
 fn warns_about_unknown_auth_resource() {
-    assert!(
-        diagnostics("auth: {users: [\"gus:x:[*:r,text:none]\"]}\n")
-            .contains("auth.users: there is no resource \"text\"; there are *, node, people, operators, texts, slotMigrate")
-    );
+    assert!(diagnostics("auth: {users: [\"gus:x:[*:r,text:none]\"]}\n").contains(
+        "auth.users: there is no resource \"text\"; there are *, node, people, operators, texts, slotMigrate"
+    ));
     assert!(!diagnostics("auth: {users: [\"gus:x:[*:r, Texts:none]\"]}\n").contains("auth.users"));
 }

@@ -21,7 +21,9 @@ fn shipped_file_equals_the_defaults() {
 /// Each key must appear in the file, either set or commented out.
 #[test]
 fn every_key_is_in_the_shipped_file() {
-    let uncomment = |line: &'static str| line.trim_start().trim_start_matches("# ").trim_start().trim_start_matches("- ").to_owned();
+    let uncomment = |line: &'static str| {
+        line.trim_start().trim_start_matches("# ").trim_start().trim_start_matches("- ").to_owned()
+    };
     let lines: Vec<String> = include_str!("../../wukongim.yaml").lines().map(uncomment).collect();
     let is_listed = |needle: &str| lines.iter().any(|line| line.starts_with(&format!("{needle}:")));
     // Keys of the original that have no effect.
@@ -32,10 +34,14 @@ fn every_key_is_in_the_shipped_file() {
     // The file shows one daemon and one channel type as an example for all.
     let keys = Config::all_keys().map(|key| key.replace(".1.", "."));
     let examples = [("supervisor.daemons.", "supervisor.daemons.gateway."), ("retention.types.", "retention.types.2.")];
-    let is_example =
-        |key: &String| examples.iter().all(|(prefix, example_prefix)| !key.starts_with(prefix) || key.starts_with(example_prefix));
-    let missing: Vec<String> =
-        keys.filter(is_example).filter(|key| !has_no_effect(key)).filter(|key| !key.split('.').all(&is_listed)).collect();
+    let is_example = |key: &String| {
+        examples.iter().all(|(prefix, example_prefix)| !key.starts_with(prefix) || key.starts_with(example_prefix))
+    };
+    let missing: Vec<String> = keys
+        .filter(is_example)
+        .filter(|key| !has_no_effect(key))
+        .filter(|key| !key.split('.').all(&is_listed))
+        .collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -45,7 +51,11 @@ fn flag_beats_environment_beats_file() {
     let flags = [("dataDir", "/flag".to_owned(), "--data")];
     let inputs = Inputs {
         file: Some(("w.yaml", text)),
-        env: Env::from_pairs([("WK_CLUSTER_NODEID", "8"), ("WK_DATADIR", "/env"), ("WK_EXTERNAL_TCPADDR", "1.2.3.4:5")]),
+        env: Env::from_pairs([
+            ("WK_CLUSTER_NODEID", "8"),
+            ("WK_DATADIR", "/env"),
+            ("WK_EXTERNAL_TCPADDR", "1.2.3.4:5"),
+        ]),
         flags: &flags,
         strict: true,
         ..Inputs::default()
@@ -59,13 +69,16 @@ fn flag_beats_environment_beats_file() {
     assert_eq!(config.external.tcp_addr, "1.2.3.4:5");
 }
 
-/// `wsAddr` occurs twice, and its default conflicts with `addr`. Neither is reported when the key is treated as not set.
+/// `wsAddr` occurs twice, and its default conflicts with `addr`. Neither is reported when the key is treated as not
+/// set.
 #[test]
 fn ignored_key_reports_no_problems() {
     let text = "addr: tcp://0.0.0.0:5200\nwsAddr: nowhere\nWsAddr: nowhere\n";
     let error = load_yaml(text).unwrap_err();
     assert!(error.problems.iter().all(|p| p.key.eq_ignore_ascii_case("wsAddr")), "{error}");
-    let loaded = load(&Inputs { file: Some(("w.yaml", text)), ignored_keys: &["wsAddr".to_owned()], ..Inputs::default() }).unwrap();
+    let loaded =
+        load(&Inputs { file: Some(("w.yaml", text)), ignored_keys: &["wsAddr".to_owned()], ..Inputs::default() })
+            .unwrap();
     assert_eq!(loaded.config.addr, ListenAddr::any(5200));
 }
 
@@ -74,14 +87,19 @@ fn invalid_cluster_address_names_component_and_key() {
     let err = load_yaml("mode: debug\ncluster:\n  addr: \"invalid-address\"\n").unwrap_err();
     assert_eq!(err.problems.len(), 1);
     let problem = &err.problems[0];
-    assert_eq!((problem.component, problem.key.as_str(), problem.source.as_str()), ("cluster", "cluster.addr", "wukongim.yaml:3"));
+    assert_eq!(
+        (problem.component, problem.key.as_str(), problem.source.as_str()),
+        ("cluster", "cluster.addr", "wukongim.yaml:3")
+    );
     assert!(err.to_string().contains("cluster: cluster.addr = \"invalid-address\""), "{err}");
 }
 
 #[test]
 fn reports_all_problems_at_once() {
-    let err = load_yaml("connIdleTime: 5x\ncluster: {nodeId: 5000}\nworkers: {user: 99}\nraft: {hartbeat: 1s}\ntokenAuthOn: maybe\n")
-        .unwrap_err();
+    let err = load_yaml(
+        "connIdleTime: 5x\ncluster: {nodeId: 5000}\nworkers: {user: 99}\nraft: {hartbeat: 1s}\ntokenAuthOn: maybe\n",
+    )
+    .unwrap_err();
     let keys: Vec<_> = err.problems.iter().map(|p| p.key.as_str()).collect();
     assert_eq!(keys, ["tokenAuthOn", "connIdleTime", "cluster.nodeId", "workers.user", "raft.hartbeat"]);
     assert!(err.to_string().contains("did you mean raft.heartbeat?"), "{err}");
@@ -113,7 +131,9 @@ fn rejects_key_in_two_spellings() {
 #[test]
 fn zero_and_empty_keep_the_default() {
     let config =
-        load_yaml("connIdleTime: 0\naddr: \"\"\nlimits: {frameBytes: 0}\ncluster: {nodeId: 0}\nmanager: {on: 0}\n").unwrap().config;
+        load_yaml("connIdleTime: 0\naddr: \"\"\nlimits: {frameBytes: 0}\ncluster: {nodeId: 0}\nmanager: {on: 0}\n")
+            .unwrap()
+            .config;
     assert_eq!(config.conn_idle_time, Duration::from_secs(180));
     assert_eq!(config.addr, ListenAddr::any(5100));
     assert_eq!(config.limits.frame_bytes, ByteSize::mib(1));
@@ -133,7 +153,8 @@ fn api_binds_loopback_without_manager_token() {
 
 #[test]
 fn warns_about_insecure_access() {
-    let warns = |text: &str, needle: &str| load_yaml(text).unwrap().warnings.iter().any(|warning| warning.contains(needle));
+    let warns =
+        |text: &str, needle: &str| load_yaml(text).unwrap().warnings.iter().any(|warning| warning.contains(needle));
     for (file, needle, should_warn) in [
         ("tokenAuthOn: true", "customerService.visitorsOn: false", true),
         ("tokenAuthOn: true\ncustomerService: {visitorsOn: false}", "___vstr", false),
@@ -146,12 +167,16 @@ fn warns_about_insecure_access() {
         assert_eq!(warns(file, needle), should_warn, "{file}");
     }
     let closed = load_yaml("managerToken: t\nhttpsOnly: true\nhttpAddr: 0.0.0.0:5001").unwrap().config;
-    assert!(closed.manager.addr.0.ip().is_loopback() && closed.http_addr == ListenAddr::any(5001), "an address that is given holds");
+    assert!(
+        closed.manager.addr.0.ip().is_loopback() && closed.http_addr == ListenAddr::any(5001),
+        "an address that is given holds"
+    );
 }
 
 #[test]
 fn clients_port_requires_token_auth() {
-    let refused_keys = |text: &str| load_yaml(text).unwrap_err().problems.into_iter().map(|problem| problem.key).collect::<Vec<_>>();
+    let refused_keys =
+        |text: &str| load_yaml(text).unwrap_err().problems.into_iter().map(|problem| problem.key).collect::<Vec<_>>();
     for text in [
         "clients: {addr: 0.0.0.0:5400}",
         "tokenAuthOn: true\nstress: true\nclients: {addr: 0.0.0.0:5400}",
@@ -161,9 +186,11 @@ fn clients_port_requires_token_auth() {
         assert_eq!(refused_keys(text), ["clients.addr"], "{text}");
     }
     assert_eq!(refused_keys("clients: {deny: [/message/send]}"), ["clients.deny"]);
-    let load = |extra: &str| load_yaml(&format!("tokenAuthOn: true\ntls: {{certFile: /c}}\nclients: {{{extra}}}")).unwrap();
-    let warns_no_tls =
-        |loaded_config: &LoadedConfig| loaded_config.warnings.iter().any(|warning| warning.contains("reach clients.addr without TLS"));
+    let load =
+        |extra: &str| load_yaml(&format!("tokenAuthOn: true\ntls: {{certFile: /c}}\nclients: {{{extra}}}")).unwrap();
+    let warns_no_tls = |loaded_config: &LoadedConfig| {
+        loaded_config.warnings.iter().any(|warning| warning.contains("reach clients.addr without TLS"))
+    };
     let open = load("addr: 0.0.0.0:5400");
     let with_tls = load("addr: 0.0.0.0:5400, tls: true");
     let local = load("addr: 127.0.0.1:5400");
@@ -173,7 +200,9 @@ fn clients_port_requires_token_auth() {
 
 #[test]
 fn original_config_warns_that_api_is_local() {
-    let warns = |text: &str| load_yaml(text).unwrap().warnings.iter().any(|w| w.starts_with("the HTTP API answers this machine only"));
+    let warns = |text: &str| {
+        load_yaml(text).unwrap().warnings.iter().any(|w| w.starts_with("the HTTP API answers this machine only"))
+    };
     assert!(warns("mode: release\ndemo:\n  on: true\n  addr: 0.0.0.0:5172\n"), "its example");
     assert!(warns("ginMode: release\n") && warns("auth: {kind: jwt}\n") && !warns("benchApi: {on: false, token: t}\n"));
     assert!(!warns("ginMode: release\nmanagerToken: t\n") && !warns("ginMode: release\nhttpAddr: 127.0.0.1:5001\n"));
@@ -188,19 +217,29 @@ fn webhook_retry_max_count_accepts_zero() {
 
 #[test]
 fn container_binds_all_addresses_by_default() {
-    let in_container =
-        |text| load(&Inputs { file: Some(("wk.yaml", text)), env: Env::from_pairs([("WK_CONTAINER", "1")]), ..Inputs::default() }).unwrap();
+    let in_container = |text| {
+        load(&Inputs {
+            file: Some(("wk.yaml", text)),
+            env: Env::from_pairs([("WK_CONTAINER", "1")]),
+            ..Inputs::default()
+        })
+        .unwrap()
+    };
     let open = in_container("");
     assert_eq!((open.config.http_addr, open.config.manager.addr), (ListenAddr::any(5001), ListenAddr::any(5300)));
     assert!(!open.warnings.iter().any(|w| w.contains("WK_CONTAINER")), "{:?}", open.warnings);
-    assert!(in_container("httpAddr: 127.0.0.1:5001\n").config.http_addr.0.ip().is_loopback(), "an address that is given holds");
+    assert!(
+        in_container("httpAddr: 127.0.0.1:5001\n").config.http_addr.0.ip().is_loopback(),
+        "an address that is given holds"
+    );
 }
 
 #[test]
 fn parses_lists_from_yaml_and_env() {
     let nodes = "1001@10.0.0.1:11110 1002@10.0.0.2:11110";
     let from_env = load_with_env("mode: release", &[("WK_CLUSTER_INITNODES", nodes)]).unwrap().config;
-    let from_file = load_yaml("cluster:\n  initNodes:\n    - 1001@10.0.0.1:11110\n    - \"1002@10.0.0.2\"\n").unwrap().config;
+    let from_file =
+        load_yaml("cluster:\n  initNodes:\n    - 1001@10.0.0.1:11110\n    - \"1002@10.0.0.2\"\n").unwrap().config;
     assert_eq!(from_env.cluster.init_nodes, from_file.cluster.init_nodes);
     assert_eq!(from_env.cluster.init_nodes.len(), 2);
     let seeds = load_yaml("cluster: {seed: \"1002@10.0.0.2:1\"}").unwrap().config.cluster.seed;
@@ -210,7 +249,8 @@ fn parses_lists_from_yaml_and_env() {
 #[test]
 fn json_round_trip_keeps_everything_and_entries_hide_secrets() {
     let text = "managerToken: hunter2\nauth: {users: [\"a:b:*\"]}\nwssConfig: {certFile: c, keyFile: k}\n\
-                supervisor: {daemons: {worker.user: {stopTimeout: 7s}, gateway: {restart: never, memoryMax: 1GB}}}\nmanager: {on: false}\n";
+                supervisor: {daemons: {worker.user: {stopTimeout: 7s}, gateway: {restart: never, memoryMax: 1GB}}}\n\
+                manager: {on: false}\n";
     let config = load_yaml(text).unwrap().config;
     assert_eq!(Config::from_json(&config.to_json()).unwrap(), config);
     assert_eq!(config.supervisor.daemons.worker_user.stop_timeout, Some(Duration::from_secs(7)));
@@ -232,15 +272,17 @@ fn reads_json_of_another_version() {
     let other = config.to_json().replace("gateway.pingAfter", "some.other");
     assert_ne!(other, config.to_json());
     assert_eq!(Config::from_json(&other).unwrap(), config);
-    assert!(matches!(Config::from_json(r#"{"gateway.pingAfter": "never"}"#), Err(JsonError::Key(key)) if key == "gateway.pingAfter"));
-    let (lenient, refused) = Config::from_json_lenient(r#"{"gateway.pingAfter": "never", "addr": "0.0.0.0:7100"}"#).unwrap();
+    assert!(matches!(Config::from_json(r#"{"gateway.pingAfter": "never"}"#),
+            Err(JsonError::Key(key)) if key == "gateway.pingAfter"));
+    let (lenient, refused) =
+        Config::from_json_lenient(r#"{"gateway.pingAfter": "never", "addr": "0.0.0.0:7100"}"#).unwrap();
     assert_eq!((lenient.addr, refused), (config.addr, vec!["gateway.pingAfter".to_owned()]));
 }
 
 #[test]
 fn scalars_keep_their_source_text() {
-    let text =
-        "managerToken: 00123\nmanager:\n  on: no\nmanagerUID: 0x1f\njwt: {issuer: 1e3, secret: on}\nwebhook: {focusEvents: [007, yes]}\n";
+    let text = "managerToken: 00123\nmanager:\n  on: no\nmanagerUID: 0x1f\njwt: {issuer: 1e3, secret: on}\n\
+        webhook: {focusEvents: [007, yes]}\n";
     let config = load_yaml(text).unwrap().config;
     assert_eq!(config.manager_token.expose(), "00123");
     assert_eq!(config.manager_uid, "0x1f");
@@ -260,8 +302,9 @@ fn yaml_error_reports_its_line() {
 
 #[test]
 fn tls_and_wss_config_share_one_certificate() {
-    let files =
-        |text: &str| load_yaml(&format!("wssAddr: wss://0.0.0.0:5210\ntlsAddr: 0.0.0.0:5110\n{text}")).map(|l| l.config.tls_files());
+    let files = |text: &str| {
+        load_yaml(&format!("wssAddr: wss://0.0.0.0:5210\ntlsAddr: 0.0.0.0:5110\n{text}")).map(|l| l.config.tls_files())
+    };
     let pair = |certificate: &str, key: &str| (certificate.into(), key.into());
     assert_eq!(files("wssConfig: {certFile: /c, keyFile: /k}").unwrap(), pair("/c", "/k"));
     assert_eq!(files("tls: {certFile: /c, keyFile: /k}\nwssConfig: {certFile: /c}").unwrap(), pair("/c", "/k"));
@@ -273,15 +316,22 @@ fn tls_and_wss_config_share_one_certificate() {
     assert!(open.warnings.iter().any(|w| w.starts_with("httpsAddr is reachable")), "{:?}", open.warnings);
     let proxied = load_yaml("external: {wssAddr: \"wss://im.example.com\"}").unwrap();
     assert_eq!(proxied.config.external_wss_addr([127, 0, 0, 1].into()), "wss://im.example.com");
-    assert!(load_yaml("wssConfig: {certFile: c}").unwrap().warnings.iter().any(|w| w.starts_with("the certificate has no effect")));
+    assert!(
+        load_yaml("wssConfig: {certFile: c}")
+            .unwrap()
+            .warnings
+            .iter()
+            .any(|w| w.starts_with("the certificate has no effect"))
+    );
 }
 
 /// All invalid numbers of a policy are reported together, each with its key, value, allowed values, and line.
 #[test]
 fn reports_all_invalid_policy_values() {
-    let text = "supervisor:\n  daemons:\n    api:\n      backoff: {base: 0, factor: 0.5, jitter: 1.5, resetAfter: 0s}\n      \
-                liveness: {period: 0, failures: 0}\n    gateway:\n      backoff: {base: 1m}\n      liveness: {period: 500ms, tiemout: 1s}\n    \
-                worker.push:\n      backoff: {base: 10s, cap: 1s}\n      liveness: {timeout: 10s}\n";
+    let text = "supervisor:\n  daemons:\n    api:\n      backoff: {base: 0, factor: 0.5, jitter: 1.5, resetAfter: \
+        0s}\n      liveness: {period: 0, failures: 0}\n    gateway:\n      backoff: {base: 1m}\n      liveness: \
+        {period: 500ms, tiemout: 1s}\n    worker.push:\n      backoff: {base: 10s, cap: 1s}\n      liveness: {timeout: \
+        10s}\n";
     let error = load_yaml(text).unwrap_err().to_string();
     let prefix = "supervisor: supervisor.daemons";
     for expected in [
@@ -291,14 +341,16 @@ fn reports_all_invalid_policy_values() {
         "api.backoff.resetAfter = \"0s\" is refused: expected 1s to 168h (wukongim.yaml:4)",
         "api.liveness.period = \"0\" is refused: expected 100ms to 1h (wukongim.yaml:5)",
         "api.liveness.failures = \"0\" is refused: expected 1 to 100 (wukongim.yaml:5)",
-        "gateway.backoff.base = \"1m\" is refused: expected at most supervisor.daemons.gateway.backoff.cap, which is 30s by default (wukongim.yaml:7)",
-        "gateway.liveness.period = \"500ms\" is refused: expected more than supervisor.daemons.gateway.liveness.timeout, which is 2s by default \
-         (wukongim.yaml:8)",
-        "gateway.liveness.tiemout = \"1s\" is refused: expected a known key, did you mean supervisor.daemons.gateway.liveness.timeout? \
-         (wukongim.yaml:8)",
-        "worker.push.backoff.base = \"10s\" is refused: expected at most supervisor.daemons.worker.push.backoff.cap, which is 1s (wukongim.yaml:10)",
-        "worker.push.liveness.timeout = \"10s\" is refused: expected less than supervisor.daemons.worker.push.liveness.period, which is 10s by \
-         default (wukongim.yaml:11)",
+        "gateway.backoff.base = \"1m\" is refused: expected at most supervisor.daemons.gateway.backoff.cap, which is \
+         30s by default (wukongim.yaml:7)",
+        "gateway.liveness.period = \"500ms\" is refused: expected more than \
+         supervisor.daemons.gateway.liveness.timeout, which is 2s by default (wukongim.yaml:8)",
+        "gateway.liveness.tiemout = \"1s\" is refused: expected a known key, did you mean \
+         supervisor.daemons.gateway.liveness.timeout? (wukongim.yaml:8)",
+        "worker.push.backoff.base = \"10s\" is refused: expected at most supervisor.daemons.worker.push.backoff.cap, \
+         which is 1s (wukongim.yaml:10)",
+        "worker.push.liveness.timeout = \"10s\" is refused: expected less than \
+         supervisor.daemons.worker.push.liveness.period, which is 10s by default (wukongim.yaml:11)",
     ] {
         assert!(error.contains(&format!("{prefix}.{expected}")), "{expected} is missing in\n{error}");
     }
@@ -307,13 +359,21 @@ fn reports_all_invalid_policy_values() {
 
 #[test]
 fn accepts_policy_values_including_zero() {
-    let text = "supervisor: {daemons: {api: {backoff: {base: 10ms, factor: 1.5, cap: 10ms, jitter: 0}, liveness: {period: 500ms, timeout: 200ms}}}}";
+    let text = "supervisor: {daemons: {api: {backoff: {base: 10ms, factor: 1.5, cap: 10ms, jitter: 0}, liveness: \
+        {period: 500ms, timeout: 200ms}}}}";
     let config = load_with_env(text, &[("WK_SUPERVISOR_DAEMONS_API_LIVENESS_FAILURES", "2")]).unwrap().config;
     let api = &config.supervisor.daemons.api;
     assert_eq!((api.backoff.base.0, api.backoff.cap.0), (Duration::from_millis(10), Duration::from_millis(10)));
-    assert_eq!((api.backoff.factor.0, api.backoff.jitter.0, api.backoff.reset_after.0), (1.5, 0.0, Duration::from_secs(60)));
+    assert_eq!(
+        (api.backoff.factor.0, api.backoff.jitter.0, api.backoff.reset_after.0),
+        (1.5, 0.0, Duration::from_secs(60))
+    );
     assert_eq!((api.liveness.timeout.0, api.liveness.failures.0), (Duration::from_millis(200), 2));
-    assert_eq!(config.supervisor.daemons.cluster, Config::default().supervisor.daemons.cluster, "each daemon has its own");
+    assert_eq!(
+        config.supervisor.daemons.cluster,
+        Config::default().supervisor.daemons.cluster,
+        "each daemon has its own"
+    );
     assert_eq!(Config::from_json(&config.to_json()).unwrap(), config);
 }
 
@@ -322,15 +382,21 @@ const SIGNING_SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 #[test]
 fn loads_endpoints_from_yaml_and_env() {
     let text = format!(
-        "webhook:\n  endpoints:\n    - name: a\n      URL: http://a/x?y=1\n      channelTypes: [1, 2]\n      secret: {SIGNING_SECRET}\n    - \
-         {{name: b, url: \"grpc://b:1\", events: msg.offline, keepFor: 2h, batch: true}}\n"
+        "webhook:\n  endpoints:\n    - name: a\n      URL: http://a/x?y=1\n      channelTypes: [1, 2]\n      secret: \
+         {SIGNING_SECRET}\n    - {{name: b, url: \"grpc://b:1\", events: msg.offline, keepFor: 2h, batch: true}}\n"
     );
-    let env =
-        [("WK_WEBHOOK_ENDPOINTS_2_URL", "grpc://c:2"), ("WK_WEBHOOK_ENDPOINTS_3_NAME", "d"), ("WK_WEBHOOK_ENDPOINTS_3_URL", "http://d")];
+    let env = [
+        ("WK_WEBHOOK_ENDPOINTS_2_URL", "grpc://c:2"),
+        ("WK_WEBHOOK_ENDPOINTS_3_NAME", "d"),
+        ("WK_WEBHOOK_ENDPOINTS_3_URL", "http://d"),
+    ];
     let loaded = load_with_env(&text, &env).unwrap();
     assert!(!loaded.warnings.iter().any(|warning| warning.contains("ENDPOINTS")), "{:?}", loaded.warnings);
     let [a, b, d] = loaded.config.webhook.endpoints.as_slice() else { unreachable!("{:?}", loaded.config.webhook) };
-    assert_eq!((a.name.as_str(), a.url.as_str(), a.channel_types.as_slice(), a.secret.len()), ("a", "http://a/x?y=1", &[1, 2][..], 1));
+    assert_eq!(
+        (a.name.as_str(), a.url.as_str(), a.channel_types.as_slice(), a.secret.len()),
+        ("a", "http://a/x?y=1", &[1, 2][..], 1)
+    );
     assert_eq!((b.url.as_str(), b.batch, b.keep_for), ("grpc://c:2", true, Duration::from_secs(7200)));
     assert_eq!((d.name.as_str(), d.keep_for), ("d", Duration::from_secs(7 * 86_400)));
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
@@ -340,18 +406,22 @@ fn loads_endpoints_from_yaml_and_env() {
 #[test]
 fn reports_all_invalid_endpoints() {
     let text = format!(
-        "webhook:\n  endpoints:\n    - name: default\n      url: b/x\n    - url: http://b\n      events: [msg.notfy]\n    - name: Shop\n      \
-         url: ftp://b\n      secret: hunter2\n    - name: shop\n      url: grpc://b/x\n      secret: {SIGNING_SECRET} {SIGNING_SECRET} {SIGNING_SECRET}\n    - name: a b\n      ulr: x\n"
+        "webhook:\n  endpoints:\n    - name: default\n      url: b/x\n    - url: http://b\n      events: \
+         [msg.notfy]\n    - name: Shop\n      url: ftp://b\n      secret: hunter2\n    - name: shop\n      url: \
+         grpc://b/x\n      secret: {SIGNING_SECRET} {SIGNING_SECRET} {SIGNING_SECRET}\n    - name: a b\n      ulr: x\n"
     );
     let error = load_yaml(&text).unwrap_err().to_string();
     let prefix = "webhook.endpoints";
     for expected in [
-        "1.name = \"default\" is refused: expected another name: this one is reserved for webhook.httpAddr (wukongim.yaml:3)",
+        "1.name = \"default\" is refused: expected another name: this one is reserved for webhook.httpAddr \
+         (wukongim.yaml:3)",
         "1.url = \"b/x\" is refused: expected http://…, https://… or grpc://host:port (wukongim.yaml:4)",
         "2.name = \"\" is refused: expected a name (wukongim.yaml:5)",
-        "2.events = \"msg.notfy\" is refused: expected msg.notify, msg.offline, user.onlinestatus, msg.updated (wukongim.yaml:6)",
+        "2.events = \"msg.notfy\" is refused: expected msg.notify, msg.offline, user.onlinestatus, msg.updated \
+         (wukongim.yaml:6)",
         "3.url = \"ftp://b\" is refused",
-        "3.secret = \"***\" is refused: expected whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl rand -base64 24)` makes one",
+        "3.secret = \"***\" is refused: expected whsec_ and 24 to 64 random bytes in base64: `echo whsec_$(openssl \
+         rand -base64 24)` makes one",
         "4.name = \"shop\" is refused: expected a name that no other endpoint has (wukongim.yaml:10)",
         "4.url = \"grpc://b/x\" is refused",
         "4.secret = \"***\" is refused: expected one secret, or two while it is being changed",
@@ -362,9 +432,11 @@ fn reports_all_invalid_endpoints() {
         assert!(error.contains(&format!("{prefix}.{expected}")), "{expected} is missing in\n{error}");
     }
     assert!(!error.contains("hunter2"), "{error}");
-    for text in
-        ["webhook: {endpoints: {name: a, url: \"http://a\"}}", "webhook: {endpoints: [{name: a}, b]}", "webhook: {endpoints: http://a}"]
-    {
+    for text in [
+        "webhook: {endpoints: {name: a, url: \"http://a\"}}",
+        "webhook: {endpoints: [{name: a}, b]}",
+        "webhook: {endpoints: http://a}",
+    ] {
         let error = load_yaml(text).unwrap_err().to_string();
         assert!(error.contains("`- name: …`"), "{text} {error}");
     }
@@ -373,13 +445,17 @@ fn reports_all_invalid_endpoints() {
 #[test]
 fn infers_alert_kind_from_url() {
     let text = format!(
-        "alerts:\n  language: zh-CN\n  receivers:\n    - {{name: a, url: \"https://hooks.slack.com/services/T/B/x\"}}\n    - {{name: b, url: \
-         \"https://OPEN.feishu.cn/open-apis/bot/v2/hook/x\", secret: x}}\n    - {{name: c, url: \"https://oapi.dingtalk.com/robot/send?access_token=x\"}}\n    - \
-         {{name: d, url: \"https://qyapi.weixin.qq.com/cgi-bin/webhook/send?key=x\"}}\n    - {{name: e, url: \"http://b:1/x\", secret: {SIGNING_SECRET}}}\n    - \
-         {{name: f, url: \"https://chat.example.com/hooks/x\", kind: Slack}}\n    - {{name: g, url: \"smtps://u@b.c:x@b.c\", to: d@b.c}}\n"
+        "alerts:\n  language: zh-CN\n  receivers:\n    - {{name: a, \
+         url: \"https://hooks.slack.com/services/T/B/x\"}}\n    - {{name: b, \
+         url: \"https://OPEN.feishu.cn/open-apis/bot/v2/hook/x\", secret: x}}\n    - {{name: c, \
+         url: \"https://oapi.dingtalk.com/robot/send?access_token=x\"}}\n    - {{name: d, \
+         url: \"https://qyapi.weixin.qq.com/cgi-bin/webhook/send?key=x\"}}\n    - {{name: e, url: \"http://b:1/x\", \
+         secret: {SIGNING_SECRET}}}\n    - {{name: f, url: \"https://chat.example.com/hooks/x\", kind: Slack}}\n    - \
+         {{name: g, url: \"smtps://u@b.c:x@b.c\", to: d@b.c}}\n"
     );
     let loaded = load_yaml(&text).unwrap();
-    let kinds: Vec<&str> = loaded.config.alerts.receivers.iter().map(|receiver| receiver.effective_kind().name()).collect();
+    let kinds: Vec<&str> =
+        loaded.config.alerts.receivers.iter().map(|receiver| receiver.effective_kind().name()).collect();
     assert_eq!(kinds, ["slack", "feishu", "dingtalk", "wecom", "webhook", "slack", "mail"]);
     assert_eq!(loaded.config.alerts.language, crate::Language::Chinese);
     assert!(!format!("{:?}", loaded.config.entries()).contains("://hooks.slack"), "it lets everybody write there");
@@ -388,11 +464,13 @@ fn infers_alert_kind_from_url() {
 
 #[test]
 fn reports_all_invalid_alert_receivers() {
-    let text = "alerts:\n  receivers:\n    - {name: a, url: \"smtp://u:hunter2@b\", to: x}\n    - {name: a, url: \"smtps://u:hun/ter2@b\", to: [o@b, p@b]}\n    - \
-                {name: c, url: hunter2, to: o@b}\n    - {name: d, url: \"https://hooks.slack.com/x\", secret: hunter2}\n    - {name: e, kind: mattermost}\n";
+    let text = "alerts:\n  receivers:\n    - {name: a, url: \"smtp://u:hunter2@b\", to: x}\n    - {name: a, \
+        url: \"smtps://u:hun/ter2@b\", to: [o@b, p@b]}\n    - {name: c, url: hunter2, to: o@b}\n    - {name: d, \
+        url: \"https://hooks.slack.com/x\", secret: hunter2}\n    - {name: e, kind: mattermost}\n";
     let error = load_yaml(text).unwrap_err().to_string();
     for expected in [
-        "1.url = \"***\" is refused: expected smtps://…, or ?tls=required at its end: a password is not sent in clear (wukongim.yaml:3)",
+        "1.url = \"***\" is refused: expected smtps://…, or ?tls=required at its end: a password is not sent in clear \
+         (wukongim.yaml:3)",
         "1.to = \"x\" is refused: expected addresses such as ops@example.com",
         "2.name = \"a\" is refused: expected a name that no other receiver has",
         "2.url = \"***\" is refused: expected / ? # in a user or password to be written as %2F %3F %23",
@@ -404,7 +482,8 @@ fn reports_all_invalid_alert_receivers() {
         assert!(error.contains(&format!("alerts.receivers.{expected}")), "{expected} is missing in\n{error}");
     }
     assert!(
-        !error.contains("hunter2") && load_yaml("alerts: {receivers: {name: a}}").unwrap_err().to_string().contains("`- name: …`"),
+        !error.contains("hunter2")
+            && load_yaml("alerts: {receivers: {name: a}}").unwrap_err().to_string().contains("`- name: …`"),
         "{error}"
     );
 }
@@ -431,7 +510,11 @@ fn rejects_conflicting_keys() {
 #[test]
 fn slot_count_has_no_effect() {
     let loaded = load_yaml("cluster: {slotCount: 64}\nwebhook: {httpAddr: unused, grpcAddr: \"b:6979\"}").unwrap();
-    assert!(loaded.warnings.iter().any(|warning| warning.starts_with("no effect: cluster.slotCount")), "{:?}", loaded.warnings);
+    assert!(
+        loaded.warnings.iter().any(|warning| warning.starts_with("no effect: cluster.slotCount")),
+        "{:?}",
+        loaded.warnings
+    );
 }
 
 #[test]
@@ -452,25 +535,34 @@ fn clients_secret_must_be_long_and_unique() {
         let loaded = load_yaml(&format!("tokenAuthOn: true\nclients: {{secret: {good}}}")).unwrap();
         assert!(!loaded.warnings.iter().any(|warning| warning.contains("clients.secret")), "{:?}", loaded.warnings);
     }
-    for bad in ["short".to_owned(), format!("[{long_secret}, short]"), format!("[{long_secret}, {long_secret}, {long_secret}]")] {
+    for bad in [
+        "short".to_owned(),
+        format!("[{long_secret}, short]"),
+        format!("[{long_secret}, {long_secret}, {long_secret}]"),
+    ] {
         let problems = load_yaml(&format!("clients: {{secret: {bad}}}")).unwrap_err().to_string();
         assert!(problems.contains("clients.secret") && !problems.contains("short"), "{problems}");
     }
-    let shared = load_yaml(&format!("clients: {{secret: [{long_secret}x, {long_secret}]}}\njwt: {{secret: {long_secret}}}"))
-        .unwrap_err()
-        .to_string();
+    let shared =
+        load_yaml(&format!("clients: {{secret: [{long_secret}x, {long_secret}]}}\njwt: {{secret: {long_secret}}}"))
+            .unwrap_err()
+            .to_string();
     assert!(shared.contains("a secret other than jwt.secret") && !shared.contains(&long_secret), "{shared}");
 }
 
 /// All settings of the original about several nodes.
 #[test]
 fn original_cluster_settings_apply_or_warn() {
-    let text = "cluster: {nodeId: 1001, addr: \"tcp://10.0.0.1:10001\", serverAddr: \"10.0.0.1:10001\", initNodes: [\"1001@a\", \"1002@b:1\"], \
-                slotCount: 64, slotReplicaCount: 2, channelReplicaCount: 2, role: proxy, reqTimeout: 5s, pongMaxTick: 20, tickInterval: 100ms, \
-                heartbeatIntervalTick: 2, electionIntervalTick: 5, apiUrl: \"http://10.0.0.1:5001\"}";
+    let text = "cluster: {nodeId: 1001, addr: \"tcp://10.0.0.1:10001\", serverAddr: \"10.0.0.1:10001\", initNodes: \
+        [\"1001@a\", \"1002@b:1\"], slotCount: 64, slotReplicaCount: 2, channelReplicaCount: 2, role: proxy, \
+        reqTimeout: 5s, pongMaxTick: 20, tickInterval: 100ms, heartbeatIntervalTick: 2, electionIntervalTick: 5, \
+        apiUrl: \"http://10.0.0.1:5001\"}";
     let loaded = load_yaml(text).unwrap();
     let cluster = &loaded.config.cluster;
-    assert_eq!(cluster.init_nodes.iter().map(|node| (node.id, node.addr.port)).collect::<Vec<_>>(), [(1001, 11110), (1002, 1)]);
+    assert_eq!(
+        cluster.init_nodes.iter().map(|node| (node.id, node.addr.port)).collect::<Vec<_>>(),
+        [(1001, 11110), (1002, 1)]
+    );
     assert!(cluster.is_multi_node() && cluster.addr.port() == 10_001 && cluster.server_addr.is_some());
     let warnings = loaded.warnings.join("\n");
     for key in [
@@ -494,34 +586,50 @@ fn original_cluster_settings_apply_or_warn() {
 fn warns_about_external_address_of_another_node() {
     let external_warnings = |external: &str, peers: &str| {
         let text = format!("external: {{{external}}}\ncluster: {{nodeId: 1002, token: sixteen letters., {peers}}}");
-        load_yaml(&text).unwrap().warnings.into_iter().filter(|warning| warning.starts_with("external.")).collect::<Vec<_>>()
+        load_yaml(&text)
+            .unwrap()
+            .warnings
+            .into_iter()
+            .filter(|warning| warning.starts_with("external."))
+            .collect::<Vec<_>>()
     };
     let seed = "seed: 1001@10.0.0.1";
-    for (external, key) in [("ip: 10.0.0.1", "ip"), ("tcpAddr: '10.0.0.1:5100'", "tcpAddr"), ("wsAddr: 'ws://10.0.0.1:5200'", "wsAddr")] {
+    for (external, key) in
+        [("ip: 10.0.0.1", "ip"), ("tcpAddr: '10.0.0.1:5100'", "tcpAddr"), ("wsAddr: 'ws://10.0.0.1:5200'", "wsAddr")]
+    {
         let external_warnings = external_warnings(external, seed);
         assert!(
-            external_warnings.len() == 1 && external_warnings[0].starts_with(&format!("external.{key} is the address of node 1001")),
+            external_warnings.len() == 1
+                && external_warnings[0].starts_with(&format!("external.{key} is the address of node 1001")),
             "{external_warnings:?}"
         );
     }
-    for (external, peers) in [("ip: 10.0.0.2", seed), ("", seed), ("ip: 10.0.0.1", "initNodes: ['1001@10.0.0.1:1', '1002@10.0.0.1:2']")] {
+    for (external, peers) in
+        [("ip: 10.0.0.2", seed), ("", seed), ("ip: 10.0.0.1", "initNodes: ['1001@10.0.0.1:1', '1002@10.0.0.1:2']")]
+    {
         assert_eq!(external_warnings(external, peers), [""; 0], "{external} {peers}");
     }
 }
 
 #[test]
 fn warns_about_retention_below_one_hour() {
-    let loaded = load_yaml("retention: {maxAge: 90d, types: {2: {maxAge: 10m, maxCount: 1000}, 9: {maxAge: 0}}}").unwrap();
-    let retention_warnings: Vec<_> = loaded.warnings.iter().filter(|warning| warning.starts_with("retention.")).collect();
+    let loaded =
+        load_yaml("retention: {maxAge: 90d, types: {2: {maxAge: 10m, maxCount: 1000}, 9: {maxAge: 0}}}").unwrap();
+    let retention_warnings: Vec<_> =
+        loaded.warnings.iter().filter(|warning| warning.starts_with("retention.")).collect();
     assert!(
         matches!(retention_warnings[..], [warning] if warning.starts_with("retention.types.2.maxAge is below 1h")),
         "{retention_warnings:?}"
     );
     let retention = loaded.config.retention;
-    assert_eq!((retention.types.group.max_count, retention.types.live.max_age), (Some(Exact(1000)), Some(Exact(Duration::ZERO))));
+    assert_eq!(
+        (retention.types.group.max_count, retention.types.live.max_age),
+        (Some(Exact(1000)), Some(Exact(Duration::ZERO)))
+    );
 }
 
-/// Values that are probably mistakes (no unit, too small, too large or malformed): key, value, and the advice expected in the message.
+/// Values that are probably mistakes (no unit, too small, too large or malformed): key, value, and the advice expected
+/// in the message.
 const LIKELY_MISTAKES: &[(&str, &str, &str)] = &[
     ("connIdleTime", "180", "a time with its unit: write 180s or 180m"),
     ("tag.expire", "20", "write 20s, 20m or 20h"),
@@ -580,12 +688,18 @@ fn likely_mistakes_are_ignored_with_advice() {
 
 #[test]
 fn plausible_values_are_accepted() {
-    let text = "connIdleTime: 180000000000\ntag: {expire: 60000000000}\nretention: {maxAge: 0, totalBytes: 53687091200, maxBytes: 1MB}\n\
-                limits: {frameBytes: 65536}\nchannelRuntime: {batchBytes: 64KB}\nplugin: {timeout: 500000000}\ngateway: {pingAfter: 1 m}\n\
-                external: {ip: im.example.com}\nstorage: {flushEvery: 20000000000}\nsupervisor: {daemons: {api: {filesMax: 64, stopTimeout: 0}}}\n";
+    let text = "connIdleTime: 180000000000\ntag: {expire: 60000000000}\n\
+                retention: {maxAge: 0, totalBytes: 53687091200, maxBytes: 1MB}\n\
+                limits: {frameBytes: 65536}\nchannelRuntime: {batchBytes: 64KB}\nplugin: {timeout: 500000000}\n\
+                gateway: {pingAfter: 1 m}\n\
+                external: {ip: im.example.com}\nstorage: {flushEvery: 20000000000}\n\
+                supervisor: {daemons: {api: {filesMax: 64, stopTimeout: 0}}}\n";
     let loaded = load_yaml(text).unwrap();
     assert!(loaded.ignored_values.is_empty(), "{:?}", loaded.ignored_values);
-    assert_eq!((loaded.config.conn_idle_time, loaded.config.plugin.timeout), (Duration::from_secs(180), Duration::from_millis(500)));
+    assert_eq!(
+        (loaded.config.conn_idle_time, loaded.config.plugin.timeout),
+        (Duration::from_secs(180), Duration::from_millis(500))
+    );
     assert_eq!(
         (loaded.config.retention.total_bytes, loaded.config.storage.flush_every),
         (Some(Exact(ByteSize::gib(50))), Duration::from_secs(20))
@@ -603,7 +717,10 @@ fn plausible_values_are_accepted() {
     assert!(small.ignored_values.is_empty(), "{:?}", small.ignored_values);
     // An environment variable overrides the file, so the value in the file does not matter.
     let overridden = load_with_env("retention: {maxAge: 90}", &[("WK_RETENTION_MAXAGE", "90d")]).unwrap();
-    assert!(overridden.ignored_values.is_empty() && overridden.config.retention.max_age == Some(Exact(Duration::from_secs(90 * 86_400))));
+    assert!(
+        overridden.ignored_values.is_empty()
+            && overridden.config.retention.max_age == Some(Exact(Duration::from_secs(90 * 86_400)))
+    );
     // The configuration from a supervisor was checked before, and has no units.
     assert_eq!(Config::from_json(&loaded.config.to_json()).unwrap(), loaded.config);
 }
@@ -617,15 +734,20 @@ fn unused_invalid_urls_are_cleared() {
     ] {
         let loaded = load_yaml(text).unwrap();
         let config = &loaded.config;
-        let any_set =
-            [&config.datasource.addr, &config.agent.webhook_http_addr, &config.webhook.http_addr].into_iter().any(|url| !url.is_empty());
-        assert!(!any_set && loaded.warnings.iter().any(|warning| warning.starts_with(&format!("{key} counts as not set"))), "{loaded:?}");
+        let any_set = [&config.datasource.addr, &config.agent.webhook_http_addr, &config.webhook.http_addr]
+            .into_iter()
+            .any(|url| !url.is_empty());
+        assert!(
+            !any_set && loaded.warnings.iter().any(|warning| warning.starts_with(&format!("{key} counts as not set"))),
+            "{loaded:?}"
+        );
     }
 }
 
 #[test]
 fn warns_about_keys_without_effect() {
-    let text = "auth: {on: false, kind: jwt}\npprofOn: true\nlogger: {lineNum: true}\nchannel: {onlineCmdChannelId: x}\n\
+    let text = "auth: {on: false, kind: jwt}\npprofOn: true\nlogger: {lineNum: true}\n\
+                channel: {onlineCmdChannelId: x}\n\
                 cluster: {apiUrl: \"http://x\"}\nbenchApi: {token: t}\n\
                 webhook: {httpAddr: \"http://b\", grpcAddr: \"b:6979\", focusEvents: [msg.notfy, msg.offline]}\n";
     let warnings = load_yaml(text).unwrap().warnings.join("\n");

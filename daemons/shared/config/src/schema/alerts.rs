@@ -87,9 +87,10 @@ impl AlertReceiver {
         let host = rest.split(['/', '?', '#', ':']).next().unwrap_or_default();
         match self.kind {
             AlertKind::Auto if scheme.to_ascii_lowercase().starts_with("smtp") => AlertKind::Mail,
-            AlertKind::Auto => {
-                CHAT_HOSTS.iter().find(|(chat_host, _)| host.eq_ignore_ascii_case(chat_host)).map_or(AlertKind::Webhook, |(_, kind)| *kind)
-            }
+            AlertKind::Auto => CHAT_HOSTS
+                .iter()
+                .find(|(chat_host, _)| host.eq_ignore_ascii_case(chat_host))
+                .map_or(AlertKind::Webhook, |(_, kind)| *kind),
             kind => kind,
         }
     }

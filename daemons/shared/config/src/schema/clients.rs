@@ -6,19 +6,23 @@ use super::{TIME_MAX, s};
 use crate::value::{ListenAddr, Secret};
 
 section! {
-    /// Port on which users read their own conversation lists and message histories. They authenticate with their login token.
+    /// Port on which users read their own conversation lists and message histories. They authenticate with their login
+    /// token.
     Clients {
         /// Address. Default: there is no such port. Use [`Config::clients_addr`](super::Config::clients_addr).
         addr: Option<ListenAddr> = None, "addr";
-        /// True: the port uses TLS, with the certificate of the section `tls`. Default false: a proxy in front of the port handles TLS.
+        /// True: the port uses TLS, with the certificate of the section `tls`. Default false: a proxy in front of the
+        /// port handles TLS.
         tls: bool = false, "tls";
         /// Paths of [`CLIENT_PATHS`] that clients cannot use. Default: none.
         deny: Vec<String> = Vec::new(), "deny";
         /// Time for which users can edit their own messages. Default: they cannot.
         edit_for: Option<Duration> = None, "editFor", s(1)..=TIME_MAX;
-        /// Time after which an idle connection is closed. Make it longer than that of a proxy which keeps connections. Default 10s.
+        /// Time after which an idle connection is closed. Make it longer than that of a proxy which keeps connections.
+        /// Default 10s.
         idle_timeout: Duration = s(10), "idleTimeout", s(1)..=s(3600);
-        /// Secrets with which a backend signs tokens of users, each of 32 characters or more. Two are possible while the secret is being changed.
+        /// Secrets with which a backend signs tokens of users, each of 32 characters or more. Two are possible while
+        /// the secret is being changed.
         secret: Vec<Secret> = Vec::new(), "secret";
     }
 }

@@ -20,12 +20,13 @@ section! {
         init_nodes: Vec<PeerNode> = Vec::new(), "initNodes";
         /// Members of an existing cluster through which this node joins.
         seed: Vec<PeerNode> = Vec::new(), "seed";
-        /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes. Empty: only the nodes of
-        /// `initNodes` can join.
+        /// Secret by which nodes authenticate each other. It has at least 16 characters and is the same on all nodes.
+        /// Empty: only the nodes of `initNodes` can join.
         token: Secret = Secret::default(), "token";
         /// No effect: every node has a replica of all data. Default replica.
         role: Role = Role::Replica, "role";
-        /// Number of buckets, which is always 1024. COMPAT: files of the original have 64 or another number, which has no effect.
+        /// Number of buckets, which is always 1024. COMPAT: files of the original have 64 or another number, which has
+        /// no effect.
         slot_count: u32 = 1024, "slotCount", 1..=65_536;
         /// Number of raft groups for the buckets. Default 16; only read when the cluster is created.
         slot_group_count: u32 = 16, "slotGroupCount", 1..=1024;
@@ -35,11 +36,13 @@ section! {
         channel_replica_count: u32 = 3, "channelReplicaCount", 1..=7;
         /// No effect: requests between nodes have their own limits. Default 10s.
         req_timeout: Duration = s(10), "reqTimeout", ms(100)..=s(60);
-        /// No effect: a node counts as unreachable after 2s. In the original: this timeout, in ticks of 150 ms without a pong. Default 30.
+        /// No effect: a node counts as unreachable after 2s. In the original: this timeout, in ticks of 150 ms without
+        /// a pong. Default 30.
         pong_max_tick: u32 = 30, "pongMaxTick", 1..=10_000;
         /// True: connections between nodes are not encrypted. Default false.
         insecure: bool = false, "insecure";
-        /// Number of threads for the raft groups. 0 or not set: 1 on a machine with up to 3 cores, otherwise a quarter of the cores, but at least 2.
+        /// Number of threads for the raft groups. 0 or not set: 1 on a machine with up to 3 cores, otherwise a quarter
+        /// of the cores, but at least 2.
         threads: u16 = 0, "threads", 0..=64;
     }
 }
@@ -63,7 +66,8 @@ section! {
     Storage {
         /// Folder of the raft log; empty: inside the data folder.
         raft_dir: String = String::new(), "raftDir";
-        /// Confirms that a part of the raft log is lost. Set it to the text that the error message gives. Empty: no loss is accepted.
+        /// Confirms that a part of the raft log is lost. Set it to the text that the error message gives. Empty: no
+        /// loss is accepted.
         accept_log_loss: String = String::new(), "acceptLogLoss";
         /// Size of the block cache; not set: depends on the memory of the machine.
         cache: Option<ByteSize> = None, "cache", ByteSize::mib(1)..=SIZE_MAX;
@@ -115,7 +119,8 @@ section! {
         sub_reactors: u16 = 0, "subReactors", 0..=256;
         /// System interface for client sockets. Default auto.
         reactor: Reactor = Reactor::Auto, "reactor";
-        /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s. Default 30s.
+        /// A WebSocket without data for this time gets a PING, because proxies close silent connections after 60 s.
+        /// Default 30s.
         ping_after: Duration = s(30), "pingAfter", s(1)..=h(24);
     }
 }
@@ -151,7 +156,8 @@ section! {
     ProxyProtocol {
         /// Default auto.
         mode: ProxyMode = ProxyMode::Auto, "mode";
-        /// Addresses or networks (CIDR) that may send the header, and `X-Forwarded-For`. Default: empty, which allows all.
+        /// Addresses or networks (CIDR) that may send the header, and `X-Forwarded-For`. Default: empty, which allows
+        /// all.
         trusted: Vec<String> = Vec::new(), "trusted";
     }
 }
@@ -169,7 +175,8 @@ section! {
         bytes_unsettled: ByteSize = ByteSize::kib(256), "bytesUnsettled", ByteSize::kib(1)..=ByteSize::mib(16);
         /// Maximum size of the frames that are parsed in advance while SENDs wait. Default 1MB.
         parse_ahead_bytes: ByteSize = ByteSize::mib(1), "parseAheadBytes", ByteSize::kib(1)..=ByteSize::mib(64);
-        /// Maximum size of the data that wait for the socket of a connection. Above it, the connection is closed. Default 8MB.
+        /// Maximum size of the data that wait for the socket of a connection. Above it, the connection is closed.
+        /// Default 8MB.
         outbound_bytes: ByteSize = ByteSize::mib(8), "outboundBytes", ByteSize::kib(64)..=ByteSize::gib(1);
         /// Maximum size of the waiting data of all connections of a gateway. Default 256MB.
         outbound_total_bytes: ByteSize = ByteSize::mib(256), "outboundTotalBytes", ByteSize::mib(1)..=ByteSize::gib(64);
@@ -190,8 +197,8 @@ section! {
         channel: u16 = 1, "channel", 1..=64;
         /// Default 1.
         push: u16 = 1, "push", 1..=64;
-        /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a crash affects all three.
-        /// Default false; read at the start of the supervisor.
+        /// True: there are `user` worker processes, and each runs all three pools. This uses a little less CPU, but a
+        /// crash affects all three. Default false; read at the start of the supervisor.
         one_process: bool = false, "oneProcess";
     }
 }
@@ -213,24 +220,28 @@ section! {
         runtime_dir: String = String::new(), "runtimeDir";
         /// Maximum time from the start of a daemon until it is ready. Default 60s.
         start_timeout: Duration = s(60), "startTimeout", ms(100)..=h(1);
-        /// If stopping the node takes longer than this, each remaining daemon gets only 1s. A store that is writing its data keeps its own deadline.
-        /// Default 75s.
+        /// If stopping the node takes longer than this, each remaining daemon gets only 1s. A store that is writing its
+        /// data keeps its own deadline. Default 75s.
         stop_timeout: Duration = s(75), "stopTimeout", ms(100)..=h(1);
         /// Number of retries after a failed start. Default 0.
         start_retries: u16 = 0, "startRetries", 0..=100;
-        /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it requires are ready.
-        /// Default 0: all start at once.
+        /// Maximum number of processes that start at the same time. With a limit, each waits until the daemons that it
+        /// requires are ready. Default 0: all start at once.
         start_parallelism: u16 = 0, "startParallelism", 0..=1000;
-        /// Control groups (v2) for the daemons: `auto` (those that systemd delegates), `off`, or a folder in the control group tree. Default auto.
+        /// Control groups (v2) for the daemons: `auto` (those that systemd delegates), `off`, or a folder in the
+        /// control group tree. Default auto.
         cgroup: String = "auto".into(), "cgroup";
-        /// Writes events to the systemd journal: `auto` (when systemd runs the supervisor), `off`, or the path of a journal socket. Default auto.
+        /// Writes events to the systemd journal: `auto` (when systemd runs the supervisor), `off`, or the path of a
+        /// journal socket. Default auto.
         journal: String = "auto".into(), "journal";
-        /// True: daemons can write only to the paths that they need, if the kernel supports Landlock. To write core files into a folder, set it to
-        /// false. Default true.
+        /// True: daemons can write only to the paths that they need, if the kernel supports Landlock. To write core
+        /// files into a folder, set it to false. Default true.
         sandbox: bool = true, "sandbox";
-        /// Maximum size of the log of a daemon or of the supervisor. Above it, older lines are moved to `<name>.log.1`. Default 64MB.
+        /// Maximum size of the log of a daemon or of the supervisor. Above it, older lines are moved to `<name>.log.1`.
+        /// Default 64MB.
         log_bytes: ByteSize = ByteSize::mib(64), "logBytes", ByteSize::kib(64)..=ByteSize::gib(64);
-        /// Group whose members have all permissions on the control socket, like root and the user of the supervisor. Default: none.
+        /// Group whose members have all permissions on the control socket, like root and the user of the supervisor.
+        /// Default: none.
         admin_group: String = String::new(), "adminGroup";
         /// Group whose members may start, stop, restart, scale, roll, hold and reset. Default: none.
         operator_group: String = String::new(), "operatorGroup";
@@ -275,28 +286,33 @@ section! {
         stop_timeout: Option<Duration> = None, "stopTimeout", ms(100)..=h(24);
         /// Extended start timeout for a daemon that still uses CPU or does I/O; not set: 10m.
         start_timeout_max: Option<Duration> = None, "startTimeoutMax", ms(100)..=TIME_MAX;
-        /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM. Default false.
+        /// True: after the start timeout the daemon gets SIGABRT, to write a core file, instead of SIGTERM. Default
+        /// false.
         abort_on_timeout: bool = false, "abortOnTimeout";
-        /// If set, a daemon that is still busy at its stop deadline is killed only after this time. Not set: 5m for cluster, none for others.
+        /// If set, a daemon that is still busy at its stop deadline is killed only after this time. Not set: 5m for
+        /// cluster, none for others.
         hard_stop_timeout: Option<Duration> = None, "hardStopTimeout", ms(100)..=TIME_MAX;
-        /// Maximum number of restarts in a row before the supervisor gives up. The count is reset when the daemon was ready for `backoff.resetAfter`,
-        /// and by `wkctl start` or `restart`. 0: no limit.
+        /// Maximum number of restarts in a row before the supervisor gives up. The count is reset when the daemon was
+        /// ready for `backoff.resetAfter`, and by `wkctl start` or `restart`. 0: no limit.
         max_restarts: u32 = 0, "maxRestarts";
-        /// A daemon is restarted when it has reported "not ready" for this time, while all its required daemons are ready; not set: never.
+        /// A daemon is restarted when it has reported "not ready" for this time, while all its required daemons are
+        /// ready; not set: never.
         unready_restart: Option<Duration> = None, "unreadyRestart", ms(100)..=TIME_MAX;
-        /// If a crash loop lasts for this time, the supervisor stops the node and exits with code 101. A crash loop begins with five crashes in a
-        /// minute, and ends when the daemon has been ready for `backoff.resetAfter`. Not set: restarts continue forever.
+        /// If a crash loop lasts for this time, the supervisor stops the node and exits with code 101. A crash loop
+        /// begins with five crashes in a minute, and ends when the daemon has been ready for `backoff.resetAfter`. Not
+        /// set: restarts continue forever.
         escalate_after: Option<Duration> = None, "escalateAfter", ms(100)..=TIME_MAX;
         /// Handling of the daemon when the supervisor dies. Default adopt.
         orphans: Orphans = Orphans::Adopt, "orphans";
         /// Memory limit of the daemon's control group; not set: none. Below the allowed range no daemon can start.
         memory_max: Option<ByteSize> = None, "memoryMax", ByteSize::mib(8)..=SIZE_MAX;
-        /// Maximum number of processes and threads in the daemon's control group; not set: no limit. The kernel refuses values above the allowed
-        /// range.
+        /// Maximum number of processes and threads in the daemon's control group; not set: no limit. The kernel refuses
+        /// values above the allowed range.
         pids_max: Option<u32> = None, "pidsMax", 8..=4_194_304;
         /// CPU weight of the daemon's control group; not set: 100.
         cpu_weight: Option<u16> = None, "cpuWeight", 1..=10_000;
-        /// Maximum number of open descriptors; not set: that of the supervisor. Below the allowed range a daemon cannot work.
+        /// Maximum number of open descriptors; not set: that of the supervisor. Below the allowed range a daemon cannot
+        /// work.
         files_max: Option<u64> = None, "filesMax", 64..=u64::MAX;
     }
     sections {
@@ -308,8 +324,9 @@ section! {
 }
 
 section! {
-    /// Pauses between the restarts of a daemon. The first restart is immediate, the second waits for `base`, and each further pause is `factor` times
-    /// longer, up to `cap`. A changed setting applies from the next crash on. Only the supervisor uses these settings, not the native systemd units.
+    /// Pauses between the restarts of a daemon. The first restart is immediate, the second waits for `base`, and each
+    /// further pause is `factor` times longer, up to `cap`. A changed setting applies from the next crash on. Only the
+    /// supervisor uses these settings, not the native systemd units.
     BackoffPolicy {
         /// First pause. Also used after a crash before the daemon was ready. Default 200ms.
         base: Exact<Duration> = Exact(ms(200)), "base", Exact(ms(1))..=Exact(h(1));
@@ -319,14 +336,15 @@ section! {
         cap: Exact<Duration> = Exact(s(30)), "cap", Exact(ms(1))..=Exact(h(24));
         /// Maximum fraction by which a pause is randomly made longer or shorter. Default 0.2.
         jitter: Exact<f64> = Exact(0.2), "jitter", Exact(0.0)..=Exact(1.0);
-        /// The crash count is reset when the daemon has been ready for this time, or for twice the last pause if that is longer. Default 60s.
+        /// The crash count is reset when the daemon has been ready for this time, or for twice the last pause if that
+        /// is longer. Default 60s.
         reset_after: Exact<Duration> = Exact(s(60)), "resetAfter", Exact(s(1))..=Exact(h(24 * 7));
     }
 }
 
 section! {
-    /// Liveness checks of a daemon. A change applies at once. Daemons with the same period are checked together. A different period causes additional
-    /// wake-ups.
+    /// Liveness checks of a daemon. A change applies at once. Daemons with the same period are checked together. A
+    /// different period causes additional wake-ups.
     LivenessPolicy {
         /// Interval between two checks. Default 10s.
         period: Exact<Duration> = Exact(s(10)), "period", Exact(ms(100))..=Exact(h(1));

@@ -68,7 +68,8 @@ section! {
         timeout: Duration = s(1), "timeout", ms(10)..=s(3);
         /// Decides whether a message without a response is sent or refused. Default allow.
         on_timeout: OnTimeout = OnTimeout::Allow, "onTimeout";
-        /// Secrets to sign each request, as for webhook endpoints. Two are possible while the secret is being changed. Default: none.
+        /// Secrets to sign each request, as for webhook endpoints. Two are possible while the secret is being changed.
+        /// Default: none.
         secret: Vec<Secret> = Vec::new(), "secret";
     }
 }

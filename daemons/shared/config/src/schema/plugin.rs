@@ -37,11 +37,14 @@ section! {
         send_budget: Duration = s(2), "sendBudget", ms(10)..=s(4);
         /// Order in which plugins are asked. Default desc.
         order: PluginOrder = PluginOrder::Desc, "order";
-        /// True: a message is sent even if a plugin fails to answer. False: it is refused with reason 15. Default false.
+        /// True: a message is sent even if a plugin fails to answer. False: it is refused with reason 15. Default
+        /// false.
         fail_open: bool = false, "failOpen";
-        /// Ids ("numbers") of required plugins. While one of them is unavailable, all messages are refused with reason 15.
+        /// Ids ("numbers") of required plugins. While one of them is unavailable, all messages are refused with
+        /// reason 15.
         required: Vec<String> = Vec::new(), "required";
-        /// A bot is a user for whom a plugin answers. True: bots also answer other bots, so two of them may answer each other forever. Default false.
+        /// A bot is a user for whom a plugin answers. True: bots also answer other bots, so two of them may answer each
+        /// other forever. Default false.
         bot_to_bot: bool = false, "botToBot";
         /// Maximum time that a plugin needs to handle a message to one of its bots.
         /// A plugin gets at most 1,800 messages within this time, and further ones wait. Default 10s.

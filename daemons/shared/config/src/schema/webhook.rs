@@ -16,13 +16,16 @@ section! {
         msg_notify_event_push_interval: Duration = ms(500), "msgNotifyEventPushInterval", ms(1)..=h(1);
         /// Default 100.
         msg_notify_event_count_per_push: u32 = 100, "msgNotifyEventCountPerPush", 1..=10_000;
-        /// An event becomes a dead letter after this many refusals, if the backend accepts other events in between; 0: never. Default 5.
+        /// An event becomes a dead letter after this many refusals, if the backend accepts other events in between; 0:
+        /// never. Default 5.
         msg_notify_event_retry_max_count: Exact<u32> = Exact(5), "msgNotifyEventRetryMaxCount", Exact(0)..=Exact(1000);
         /// Events for the endpoint `default`; empty: all.
         focus_events: Vec<String> = Vec::new(), "focusEvents";
-        /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: only when its connection has ended.
+        /// A phone that has not acknowledged a message for this time counts as offline for `msg.offline`. Not set: only
+        /// when its connection has ended.
         offline_after: Option<Duration> = None, "offlineAfter", s(1)..=s(180);
-        /// Time for which messages are kept for a replay. Not set: 1h if `endpoints` is not empty, otherwise no time is guaranteed.
+        /// Time for which messages are kept for a replay. Not set: 1h if `endpoints` is not empty, otherwise no time is
+        /// guaranteed.
         replay_for: Option<Duration> = None, "replayFor", s(1)..=TIME_MAX;
     }
     sections {

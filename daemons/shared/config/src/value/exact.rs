@@ -4,7 +4,8 @@ use std::any::Any;
 
 use super::{RawValue, Value};
 
-/// Value for which 0 is a normal number that the range can allow or refuse. In most keys of the original, 0 means "not set".
+/// Value for which 0 is a normal number that the range can allow or refuse. In most keys of the original, 0 means "not
+/// set".
 #[derive(Debug, Clone, Copy, Default, PartialEq, PartialOrd)]
 pub struct Exact<T>(pub T);
 

@@ -1,6 +1,6 @@
-//! Handles messages that *fail alone*, that is, in a batch of their own. Such a message blocks its channel.
-//! It is retried until the consumer accepts it, or until it counts as faulty ([`crate::suspect`]). Each retry has its own task, so that a slow one
-//! does not delay other channels.
+//! Handles messages that *fail alone*, that is, in a batch of their own. Such a message blocks its channel. It is
+//! retried until the consumer accepts it, or until it counts as faulty ([`crate::suspect`]). Each retry has its own
+//! task, so that a slow one does not delay other channels.
 
 use std::sync::Arc;
 
@@ -10,7 +10,9 @@ use wk_proto::cluster::v1 as pb;
 
 use super::Feed;
 use crate::consumer::{Failure, FailureKind};
-use crate::limits::{BLOCKED_CHANNELS_MAX, PROBE_MESSAGES_MAX, RETRIES_IN_FLIGHT_MAX, RETRY_BACKOFF_MIN, RETRY_RESULT_TIMEOUT};
+use crate::limits::{
+    BLOCKED_CHANNELS_MAX, PROBE_MESSAGES_MAX, RETRIES_IN_FLIGHT_MAX, RETRY_BACKOFF_MIN, RETRY_RESULT_TIMEOUT,
+};
 use crate::new_dead_letter;
 use crate::queue::Batch;
 use crate::subscription::SendResult;
@@ -46,18 +48,31 @@ impl Feed {
     /// Blocked channels for which a retry can start, each with the time of this retry.
     pub(super) fn retry_times(&self) -> impl Iterator<Item = (usize, Instant)> {
         let can_start = |blocked: &BlockedChannel| !blocked.is_in_flight && self.retries.len() < RETRIES_IN_FLIGHT_MAX;
-        self.blocked.iter().enumerate().filter(move |(_, blocked)| can_start(blocked)).map(|(index, blocked)| (index, blocked.resume_at))
+        self.blocked
+            .iter()
+            .enumerate()
+            .filter(move |(_, blocked)| can_start(blocked))
+            .map(|(index, blocked)| (index, blocked.resume_at))
     }
 
     /// Handles the failure of a single message. Usually only its channel is blocked.
-    /// The whole group waits if too many channels are blocked, or if the consumer has accepted nothing since the previous such failure.
+    /// The whole group waits if too many channels are blocked, or if the consumer has accepted nothing since the
+    /// previous such failure.
     pub(super) async fn on_single_failure(&mut self, failure: &Failure, request_seqs: RequestSeqs) {
-        let Some((channel, lane)) = self.queue.first_unblocked().map(|message| (Arc::clone(&message.channel), message.lane)) else {
+        let Some((channel, lane)) =
+            self.queue.first_unblocked().map(|message| (Arc::clone(&message.channel), message.lane))
+        else {
             return;
         };
-        let last_failure_seq =
-            self.blocked.iter().filter(|blocked| blocked.lane == lane).map(|blocked| blocked.suspect.last_failure_seq()).max();
-        if self.blocked.len() >= BLOCKED_CHANNELS_MAX || last_failure_seq.is_some_and(|seq| request_seqs.last_accepted <= seq) {
+        let last_failure_seq = self
+            .blocked
+            .iter()
+            .filter(|blocked| blocked.lane == lane)
+            .map(|blocked| blocked.suspect.last_failure_seq())
+            .max();
+        if self.blocked.len() >= BLOCKED_CHANNELS_MAX
+            || last_failure_seq.is_some_and(|seq| request_seqs.last_accepted <= seq)
+        {
             return self.back_off_group(failure);
         }
         self.queue.set_blocked(&channel, true);
@@ -80,14 +95,18 @@ impl Feed {
         if !self.refresh(position.as_slice()).await {
             return;
         }
-        let first = position
-            .and_then(|position| Some((self.queue.identity(position), self.queue.single_batch(position, true)?.messages.pop()?.clone())));
-        let (Some((identity, message)), Some(blocked)) = (first, self.blocked.get_mut(index)) else { return self.unblock(index) };
+        let first = position.and_then(|position| {
+            Some((self.queue.identity(position), self.queue.single_batch(position, true)?.messages.pop()?.clone()))
+        });
+        let (Some((identity, message)), Some(blocked)) = (first, self.blocked.get_mut(index)) else {
+            return self.unblock(index);
+        };
         blocked.is_in_flight = true;
         let (shared, stop, channel) = (Arc::clone(&self.shared), self.stop.clone(), Arc::clone(&blocked.channel));
         self.retries.spawn(async move {
-            let outcome =
-                shared.send_unless_stopped(&Batch { isolated: true, ..Batch::new(std::slice::from_ref(&message)) }, &stop).await?;
+            let outcome = shared
+                .send_unless_stopped(&Batch { isolated: true, ..Batch::new(std::slice::from_ref(&message)) }, &stop)
+                .await?;
             Some(RetryResult { channel, identity, last_timestamp_s: message.timestamp_s, outcome })
         });
         self.unless_interrupted(sleep(RETRY_RESULT_TIMEOUT)).await;
@@ -96,10 +115,16 @@ impl Feed {
     /// Handles the end of a retry. It has no result if the process stopped first.
     pub(super) async fn on_retry_finished(&mut self, retry_result: Result<Option<RetryResult>, JoinError>) {
         let Ok(Some(RetryResult { channel, identity, last_timestamp_s, outcome })) = retry_result else { return };
-        let Some((index, blocked)) = self.blocked.iter_mut().enumerate().find(|(_, blocked)| blocked.channel == channel) else { return };
+        let Some((index, blocked)) =
+            self.blocked.iter_mut().enumerate().find(|(_, blocked)| blocked.channel == channel)
+        else {
+            return;
+        };
         blocked.is_in_flight = false;
         // The message may have been deleted meanwhile, or accepted in a test of the consumer.
-        let Some(position) = self.queue.first_in_channel(&channel).filter(|position| self.queue.identity(*position) == identity) else {
+        let Some(position) =
+            self.queue.first_in_channel(&channel).filter(|position| self.queue.identity(*position) == identity)
+        else {
             return self.unblock(index);
         };
         let Err((failure, request_seqs)) = outcome else {
@@ -134,7 +159,8 @@ impl Feed {
         }
     }
 
-    /// Tests the consumer with other messages. Returns true if unblocked channels had messages and the consumer accepted none of them.
+    /// Tests the consumer with other messages. Returns true if unblocked channels had messages and the consumer
+    /// accepted none of them.
     async fn probe_finds_outage(&mut self, index: usize) -> bool {
         let Some(blocked) = self.blocked.get(index) else { return false };
         let (lane, round) = (blocked.lane, self.probe_rounds);
@@ -143,10 +169,12 @@ impl Feed {
         if self.send_probes(probes).await {
             return false;
         }
-        // As a last resort, try newer messages of blocked channels. This is the only case in which a channel's messages can arrive out of order.
+        // As a last resort, try newer messages of blocked channels. This is the only case in which a channel's messages
+        // can arrive out of order.
         let newer = self.blocked.get(index).filter(|blocked| blocked.suspect.should_probe(Instant::now()));
-        let newer =
-            newer.map_or_else(Vec::new, |blocked| self.queue.fallback_probes(lane, self.queue.first_in_channel(&blocked.channel), round));
+        let newer = newer.map_or_else(Vec::new, |blocked| {
+            self.queue.fallback_probes(lane, self.queue.first_in_channel(&blocked.channel), round)
+        });
         let has_tried = has_probes || !newer.is_empty();
         if self.send_probes(newer).await {
             return false;
@@ -177,7 +205,8 @@ impl Feed {
         false
     }
 
-    /// Pauses the whole group, because the consumer accepts nothing. After the pause, the failed messages are retried first.
+    /// Pauses the whole group, because the consumer accepts nothing. After the pause, the failed messages are retried
+    /// first.
     fn back_off_group(&mut self, failure: &Failure) {
         let resume_at = Instant::now() + self.sizer.next_backoff(failure);
         self.resume_at = Some(resume_at);
@@ -192,11 +221,14 @@ impl Feed {
         let Some(blocked) = self.blocked.get_mut(index) else { return };
         let (attempts, now_ms) = (blocked.suspect.tries(), self.shared.journal().now_ms());
         let position = self.queue.first_in_channel(&blocked.channel);
-        let Some((position, batch)) = position.and_then(|position| Some((position, self.queue.single_batch(position, true)?))) else {
+        let Some((position, batch)) =
+            position.and_then(|position| Some((position, self.queue.single_batch(position, true)?)))
+        else {
             return self.unblock(index);
         };
         let Some(message) = batch.messages.first() else { return };
-        let mut dead_letter = new_dead_letter::for_refused(&self.shared.config.dead_letter_policy, message, failure, attempts, now_ms);
+        let mut dead_letter =
+            new_dead_letter::for_refused(&self.shared.config.dead_letter_policy, message, failure, attempts, now_ms);
         self.shared.consumer.adapt_dead_letter(message, &mut dead_letter);
         let (channel, seq) = (message.channel.id.clone(), message.seq);
         if let Err(err) = self.shared.journal().put_dead_letter(dead_letter).await {
@@ -205,7 +237,14 @@ impl Feed {
             return;
         }
         let reason = &failure.reason;
-        tracing::warn!(consumer = &*self.shared.name, channel, seq, attempts, reason, "a message is a dead letter: others are taken");
+        tracing::warn!(
+            consumer = &*self.shared.name,
+            channel,
+            seq,
+            attempts,
+            reason,
+            "a message is a dead letter: others are taken"
+        );
         self.shared.consumer.on_dead_lettered(1);
         self.adjust_pending(-1);
         let upto = self.queue.complete(&[position]);

@@ -1,6 +1,8 @@
-//! Keeps waiting messages current. A message that was edited since it was read is sent with its new text, and a deleted one is dropped.
+//! Keeps waiting messages current. A message that was edited since it was read is sent with its new text, and a deleted
+//! one is dropped.
 //!
-//! Messages are compared with the stored ones only after some message of the cluster has changed, or after a failure. Otherwise this costs nothing.
+//! Messages are compared with the stored ones only after some message of the cluster has changed, or after a failure.
+//! Otherwise this costs nothing.
 
 use wk_proto::cluster::v1 as pb;
 
@@ -25,7 +27,8 @@ impl ChangeEpoch {
         self.number
     }
 
-    /// Call it after a failure. During a backoff this process may get no reply of the cluster that would tell of a change.
+    /// Call it after a failure. During a backoff this process may get no reply of the cluster that would tell of a
+    /// change.
     pub(super) fn advance(&mut self) {
         self.number += 1;
     }
@@ -36,8 +39,10 @@ impl Feed {
     pub(super) async fn refresh_batch(&mut self) -> bool {
         let epoch = self.epoch.current(self.shared.journal());
         // A refreshed batch may have room for further messages.
-        while let Some(positions) =
-            self.queue.next_batch(self.sizer.size(), self.shared.config.batch_limits.bytes_max).map(|batch| batch.positions)
+        while let Some(positions) = self
+            .queue
+            .next_batch(self.sizer.size(), self.shared.config.batch_limits.bytes_max)
+            .map(|batch| batch.positions)
         {
             if positions.iter().all(|position| self.queue.outdated(*position, epoch).is_none()) {
                 break;
@@ -49,7 +54,8 @@ impl Feed {
         true
     }
 
-    /// Refreshes the messages at these positions, which stay valid. False: the cluster did not answer, so they may not be sent.
+    /// Refreshes the messages at these positions, which stay valid. False: the cluster did not answer, so they may not
+    /// be sent.
     pub(super) async fn refresh(&mut self, positions: &[usize]) -> bool {
         let epoch = self.epoch.current(self.shared.journal());
         let outdated = |position: &usize| Some((*position, self.queue.outdated(*position, epoch)?.clone()));
@@ -59,7 +65,11 @@ impl Feed {
         let current = match self.stop.run_until_cancelled(self.shared.journal().current_versions(&copies)).await {
             Some(Ok(current)) if current.len() == copies.len() => current,
             result => {
-                tracing::debug!(consumer = &*self.shared.name, ?result, "waiting messages could not be compared with the stored ones");
+                tracing::debug!(
+                    consumer = &*self.shared.name,
+                    ?result,
+                    "waiting messages could not be compared with the stored ones"
+                );
                 self.sleep_unless_stopped(READ_RETRY_DELAY).await;
                 return false;
             }
@@ -81,7 +91,14 @@ impl Feed {
     /// Creates a message again from its current record.
     fn rebuild(&self, old: &Message, records: bytes::Bytes) -> Option<Message> {
         let (channel, change) = (Some(pb::ChannelRef::clone(&old.channel)), old.change.into());
-        let entry = pb::JournalEntry { channel, count: 1, records, timestamp: old.timestamp_s, change, ..pb::JournalEntry::default() };
+        let entry = pb::JournalEntry {
+            channel,
+            count: 1,
+            records,
+            timestamp: old.timestamp_s,
+            change,
+            ..pb::JournalEntry::default()
+        };
         self.shared.consumer.decode_entry(&entry)?.pop()
     }
 

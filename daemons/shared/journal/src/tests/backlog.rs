@@ -15,10 +15,16 @@ async fn refused_message_is_dead_lettered_and_others_arrive() {
     let fixture = Fixture::start(journal, consumer, 100).await;
     fixture.journal.append(0, 1, 2, &(1..=50).collect::<Vec<u8>>());
     fixture.journal.wait_saved(0, 1).await;
-    assert_eq!((fixture.dead_letter_ids(), fixture.consumer.accepted_ids()), (vec![7], (1..=50).filter(|id| *id != 7).collect()));
+    assert_eq!(
+        (fixture.dead_letter_ids(), fixture.consumer.accepted_ids()),
+        (vec![7], (1..=50).filter(|id| *id != 7).collect())
+    );
     let dead_letter = fixture.journal.dead_letters.lock()[0].clone();
     // 12 tries: three pairs before other messages are tried, then three pairs that each follow an accepted message.
-    assert_eq!((dead_letter.attempts, dead_letter.reason.as_str(), dead_letter.key.unwrap().endpoint.as_str()), (12, "no", "e"));
+    assert_eq!(
+        (dead_letter.attempts, dead_letter.reason.as_str(), dead_letter.key.unwrap().endpoint.as_str()),
+        (12, "no", "e")
+    );
     assert!(matches!(dead_letter.what, Some(pb::dead_letter::What::Message(position)) if position.seq == 1));
     fixture.shutdown().await;
 }
@@ -32,7 +38,8 @@ async fn refused_head_messages_do_not_block_channel_forever() {
     fixture.journal.append(0, 1, 2, &[1, 2, 3, 4, 5]);
     fixture.journal.append(0, 2, 2, &[6]);
     fixture.wait_until(|fixture| fixture.consumer.accepted_ids().len() == 2).await;
-    // Each refused message becomes a dead letter only after three more refusals, with other messages accepted in between.
+    // Each refused message becomes a dead letter only after three more refusals, with other messages accepted in
+    // between.
     for id in 7..=20 {
         fixture.journal.append(0, u64::from(id), 2, &[id]);
         tokio::time::sleep(Duration::from_secs(60)).await;
@@ -88,14 +95,19 @@ async fn expired_messages_are_skipped_as_one_dead_letter() {
     fixture.shutdown().await;
 }
 
-/// The node was down for longer than `keep_for`. The consumer is available soon after the node starts, so nothing is skipped.
+/// The node was down for longer than `keep_for`. The consumer is available soon after the node starts, so nothing is
+/// skipped.
 #[tokio::test(start_paused = true)]
 async fn expired_messages_still_reach_an_available_consumer() {
     let journal = MemoryJournal::new(1);
     journal.append(0, 1, 2, &[1]);
     tokio::time::sleep(HOUR * 9).await;
-    let fixture =
-        Fixture::start(journal, Arc::new(FakeConsumer { failures_left: AtomicUsize::new(3), ..FakeConsumer::default() }), 2).await;
+    let fixture = Fixture::start(
+        journal,
+        Arc::new(FakeConsumer { failures_left: AtomicUsize::new(3), ..FakeConsumer::default() }),
+        2,
+    )
+    .await;
     fixture.journal.wait_saved(0, 1).await;
     assert_eq!((fixture.consumer.accepted_ids(), fixture.dead_letter_ids()), (vec![1], vec![]));
     fixture.shutdown().await;
@@ -104,8 +116,12 @@ async fn expired_messages_still_reach_an_available_consumer() {
 #[tokio::test(start_paused = true)]
 async fn skip_backlog_drops_waiting_messages() {
     let journal = MemoryJournal::new(1);
-    let fixture =
-        Fixture::start(journal, Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() }), 2).await;
+    let fixture = Fixture::start(
+        journal,
+        Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() }),
+        2,
+    )
+    .await;
     for index in 1..=9 {
         fixture.journal.append(0, index, 2, &[u8::try_from(index).unwrap()]);
     }
@@ -133,7 +149,11 @@ async fn replay_resends_messages_since_a_time() {
     let consumer = Arc::new(FakeConsumer::default());
     let replay = registration.start(Arc::clone(&consumer) as _, consumer_config(2), &fixture.scope);
     fixture.journal.append(0, 10, 2, &[10]);
-    fixture.wait_until(|fixture| replay.is_done() && !fixture.journal.cursors.lock().keys().any(|(name, _)| name == "again")).await;
+    fixture
+        .wait_until(|fixture| {
+            replay.is_done() && !fixture.journal.cursors.lock().keys().any(|(name, _)| name == "again")
+        })
+        .await;
     assert_eq!((consumer.accepted_ids(), replay.accepted().0), (vec![7, 8, 9], 3));
     assert!(fixture.consumers.unfinished_replay("again").await.unwrap().is_none());
     // A time before all messages: the replay begins with the first one.
@@ -160,9 +180,12 @@ async fn retention_cursor_trails_by_the_retention_time() {
 #[tokio::test(start_paused = true)]
 async fn oldest_messages_are_skipped_while_disk_is_low() {
     let journal = MemoryJournal::new(1);
-    let fixture =
-        Fixture::start(journal, Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() }), 10)
-            .await;
+    let fixture = Fixture::start(
+        journal,
+        Arc::new(FakeConsumer { failures_left: AtomicUsize::new(usize::MAX), ..FakeConsumer::default() }),
+        10,
+    )
+    .await;
     for id in 1..=100 {
         fixture.journal.append(0, u64::from(id), 2, &[id]);
         tokio::time::sleep(Duration::from_secs(60)).await;
@@ -172,7 +195,10 @@ async fn oldest_messages_are_skipped_while_disk_is_low() {
     fixture.journal.disk_low.store(false, Ordering::Relaxed);
     let dead_letter = fixture.journal.dead_letters.lock()[0].clone();
     let Some(pb::dead_letter::What::Passed(skipped)) = dead_letter.what else { unreachable!("{dead_letter:?}") };
-    assert!(skipped.after == 0 && (9..=11).contains(&skipped.upto) && dead_letter.reason.contains("disk"), "{skipped:?}");
+    assert!(
+        skipped.after == 0 && (9..=11).contains(&skipped.upto) && dead_letter.reason.contains("disk"),
+        "{skipped:?}"
+    );
     fixture.consumer.failures_left.store(0, Ordering::Relaxed);
     fixture.journal.wait_saved(0, 100).await;
     let first_id = u8::try_from(skipped.upto).unwrap() + 1;

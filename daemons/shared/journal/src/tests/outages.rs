@@ -1,4 +1,5 @@
-//! Tests consumers that fail in many ways but never refuse a message because of its content. They must get every message, in order.
+//! Tests consumers that fail in many ways but never refuse a message because of its content. They must get every
+//! message, in order.
 
 use super::*;
 
@@ -196,9 +197,15 @@ async fn poison_message_blocks_its_channel_for_an_hour() {
     }
     fixture.wait_for_all_but(1).await;
     let dead_letters = fixture.journal.dead_letters.lock().clone();
-    assert_eq!(dead_letters.iter().map(|dead_letter| dead_letter.key.as_ref().unwrap().number).collect::<Vec<_>>(), [1]);
+    assert_eq!(
+        dead_letters.iter().map(|dead_letter| dead_letter.key.as_ref().unwrap().number).collect::<Vec<_>>(),
+        [1]
+    );
     let isolated = fixture.backend.isolated.lock().clone();
-    assert!(isolated.len() < 60 && isolated.iter().all(|id| *id == 1), "over connections of its own, now and then: {isolated:?}");
+    assert!(
+        isolated.len() < 60 && isolated.iter().all(|id| *id == 1),
+        "over connections of its own, now and then: {isolated:?}"
+    );
     fixture.shutdown().await;
 }
 
@@ -246,7 +253,10 @@ async fn slow_retry_delays_only_its_own_channel() {
         assert!(started_at.elapsed() < Duration::from_secs(2), "{:?}", started_at.elapsed());
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
-    assert!(fixture.backend.isolated.lock().len() > 4 && !fixture.backend.received().contains(&2), "the blocked channel keeps its order");
+    assert!(
+        fixture.backend.isolated.lock().len() > 4 && !fixture.backend.received().contains(&2),
+        "the blocked channel keeps its order"
+    );
     *fixture.backend.behavior.lock() = Behavior::Healthy;
     fixture.wait_for_all_but(0).await;
     assert!(fixture.is_in_order());

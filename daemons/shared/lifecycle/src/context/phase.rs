@@ -42,13 +42,15 @@ impl Context {
         }
     }
 
-    /// Reports why the start takes longer. systemd then waits for another minute. The supervisor notices progress by itself.
+    /// Reports why the start takes longer. systemd then waits for another minute. The supervisor notices progress by
+    /// itself.
     pub fn extend_start_timeout(&self, reason: &str) {
         self.inner.notifier.extend_start_timeout(reason, START_EXTENSION);
     }
 
-    /// Reports that the start is waiting for something outside this machine. `reason` is shown to operators; an empty text ends the wait.
-    /// Meanwhile the start does not time out. Under systemd, the call must be repeated at least once a minute.
+    /// Reports that the start is waiting for something outside this machine. `reason` is shown to operators; an empty
+    /// text ends the wait. Meanwhile the start does not time out. Under systemd, the call must be repeated at least
+    /// once a minute.
     pub fn set_waiting_for(&self, reason: &str) {
         if !reason.is_empty() {
             self.extend_start_timeout(reason);
@@ -56,14 +58,15 @@ impl Context {
         self.inner.health.set_waiting_for(reason);
     }
 
-    /// Sets the status line of a ready daemon. The service manager that started it shows the line, unless there is a problem to show.
+    /// Sets the status line of a ready daemon. The service manager that started it shows the line, unless there is a
+    /// problem to show.
     pub fn set_status(&self, text: &str) {
         text.clone_into(&mut self.inner.status.lock());
         self.publish_status();
     }
 
-    /// Reports that a component of a ready daemon does not work. `reason` gives the reason and advice for `wkctl status`; `None`: it works again.
-    /// The daemon stays ready, because its other components continue.
+    /// Reports that a component of a ready daemon does not work. `reason` gives the reason and advice for
+    /// `wkctl status`; `None`: it works again. The daemon stays ready, because its other components continue.
     pub fn set_problem(&self, component: &str, reason: Option<String>) {
         self.set_component_status(component, reason.is_none(), reason);
     }
@@ -80,7 +83,8 @@ impl Context {
         *self.inner.phase.borrow()
     }
 
-    /// Cancelled by SIGTERM or SIGINT. The service function must then refuse new work, finish and flush the rest, and return.
+    /// Cancelled by SIGTERM or SIGINT. The service function must then refuse new work, finish and flush the rest, and
+    /// return.
     pub fn shutdown_token(&self) -> CancellationToken {
         self.inner.shutdown.clone()
     }
@@ -96,13 +100,14 @@ impl Context {
     }
 
     /// Reports that the daemon is only writing its remaining data to disk.
-    /// From now on the drain is limited by `hardStopTimeout` instead of `stopTimeout`. The supervisor or systemd also waits for that long.
+    /// From now on the drain is limited by `hardStopTimeout` instead of `stopTimeout`. The supervisor or systemd also
+    /// waits for that long.
     pub fn set_flushing(&self) {
         self.inner.is_flushing.store(true, Ordering::Relaxed);
     }
 
-    /// Begins the drain: the process is no longer ready, the deadline starts, and the shutdown token is cancelled. For [`crate::run()`] and tests;
-    /// idempotent.
+    /// Begins the drain: the process is no longer ready, the deadline starts, and the shutdown token is cancelled. For
+    /// [`crate::run()`] and tests; idempotent.
     pub fn begin_drain(&self) {
         if self.inner.phase.send_replace(Phase::Draining) == Phase::Draining {
             return;

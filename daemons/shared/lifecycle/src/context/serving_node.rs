@@ -1,11 +1,13 @@
 //! Tells the daemons of a node which node is the *serving node*: the node that currently serves the cluster.
 //!
-//! The cluster daemon writes this into a file in the runtime folder, the *lease file*. Gateways run on every node and forward to the workers of the serving
-//! node. The other daemons work only on the serving node; on other nodes they are on standby.
+//! The cluster daemon writes this into a file in the runtime folder, the *lease file*. Gateways run on every node and
+//! forward to the workers of the serving node. The other daemons work only on the serving node; on other nodes they are
+//! on standby.
 //!
-//! The cluster daemon renews the lease while it can reach a majority, or the serving node. A working daemon exits as soon as the lease
-//! expires, or if another node has been the serving node in the meantime, because its state may be outdated. A gateway exits when the cluster has
-//! dropped its sessions, because its clients have missed messages. After the restart the daemon reads the lease file again.
+//! The cluster daemon renews the lease while it can reach a majority, or the serving node. A working daemon exits as
+//! soon as the lease expires, or if another node has been the serving node in the meantime, because its state may be
+//! outdated. A gateway exits when the cluster has dropped its sessions, because its clients have missed messages. After
+//! the restart the daemon reads the lease file again.
 //!
 //! A node without other nodes in its configuration has no lease file.
 
@@ -40,7 +42,8 @@ pub struct ServingLease {
     pub client_addrs: Addresses,
     /// Number of times that the cluster lost contact with this node and dropped the sessions of its clients.
     pub session_losses: u32,
-    /// True when the serving node delivers to the gateway of this node, and the local disk is fast enough, so that clients can use this node.
+    /// True when the serving node delivers to the gateway of this node, and the local disk is fast enough, so that
+    /// clients can use this node.
     pub can_deliver: bool,
 }
 
@@ -59,18 +62,32 @@ impl ServingLease {
         }
     }
 
-    /// Parses the lease file. Add new lines only at the end, because daemons of an earlier release read the lease file too.
+    /// Parses the lease file. Add new lines only at the end, because daemons of an earlier release read the lease file
+    /// too.
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
         let serving_node = lines.next()?.parse().ok()?;
         let mut next_line = || lines.next().unwrap_or_default().to_owned();
-        let client_addrs = Addresses { tcp: next_line(), ws: next_line(), wss: next_line(), tls: next_line(), intranet_tcp: next_line() };
+        let client_addrs = Addresses {
+            tcp: next_line(),
+            ws: next_line(),
+            wss: next_line(),
+            tls: next_line(),
+            intranet_tcp: next_line(),
+        };
         let mut next_number = || next_line().parse().unwrap_or(0);
         let serving_term = next_number();
         let expires_at_ms = next_number();
         let session_losses = u32::try_from(next_number()).unwrap_or(0);
         // UNTIL 0.4: a cluster daemon of an earlier release does not write this field.
-        Some(Self { serving_node, serving_term, expires_at_ms, client_addrs, session_losses, can_deliver: next_line() != "0" })
+        Some(Self {
+            serving_node,
+            serving_term,
+            expires_at_ms,
+            client_addrs,
+            session_losses,
+            can_deliver: next_line() != "0",
+        })
     }
 
     /// Writes the lease file. `None`: this node is alone, so the lease file is removed.
@@ -79,7 +96,8 @@ impl ServingLease {
     /// The lease file could not be changed.
     pub fn write(lease: Option<&Self>, runtime_dir: &Path) -> io::Result<()> {
         let path = runtime_dir.join(LEASE_FILE);
-        let Some(Self { serving_node, serving_term, expires_at_ms, client_addrs, session_losses, can_deliver }) = lease else {
+        let Some(Self { serving_node, serving_term, expires_at_ms, client_addrs, session_losses, can_deliver }) = lease
+        else {
             return match fs::remove_file(path) {
                 Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
                 _ => Ok(()),
@@ -91,13 +109,15 @@ impl ServingLease {
         fs::write(
             &temp_path,
             format!(
-                "{serving_node}\n{tcp}\n{ws}\n{wss}\n{tls}\n{intranet_tcp}\n{serving_term}\n{expires_at_ms}\n{session_losses}\n{can_deliver}\n"
+                "{serving_node}\n{tcp}\n{ws}\n{wss}\n{tls}\n{intranet_tcp}\n{serving_term}\n{expires_at_ms}\n\
+                 {session_losses}\n{can_deliver}\n"
             ),
         )?;
         fs::rename(temp_path, path)
     }
 
-    /// Returns the *term* of a daemon on node `local_id`: `session_losses` for a gateway, else `serving_term`. The daemon exits when it changes. `None`: it must stand by.
+    /// Returns the *term* of a daemon on node `local_id`: `session_losses` for a gateway, else `serving_term`. The
+    /// daemon exits when it changes. `None`: it must stand by.
     fn term_for(&self, daemon: Daemon, local_id: u16) -> Option<u64> {
         let term = if daemon == Daemon::Gateway {
             Some(self.session_losses.into())
@@ -123,7 +143,8 @@ impl ServingLease {
 }
 
 impl Context {
-    /// Returns the lease. While its file cannot be read, for example because no descriptor is free, the last content stays valid until its lease expires.
+    /// Returns the lease. While its file cannot be read, for example because no descriptor is free, the last content
+    /// stays valid until its lease expires.
     fn current_lease(&self) -> Option<ServingLease> {
         let mut last_lease = self.inner.last_lease.lock();
         match ServingLease::try_read(self.runtime_dir()) {
@@ -139,7 +160,8 @@ impl Context {
         lease.term_for(self.instance().daemon, self.config().cluster.node_id).ok_or_else(|| Box::new(lease))
     }
 
-    /// Waits for the activation, if the configuration names other nodes. Returns the lease if this daemon has to stand by, and `None` if it works.
+    /// Waits for the activation, if the configuration names other nodes. Returns the lease if this daemon has to stand
+    /// by, and `None` if it works.
     ///
     /// # Cancel safety
     /// Safe.
@@ -175,7 +197,8 @@ impl Context {
         }
     }
 
-    /// Waits while this daemon has nothing to do, because another node serves. True: this daemon may work now. False: it must stop.
+    /// Waits while this daemon has nothing to do, because another node serves. True: this daemon may work now. False:
+    /// it must stop.
     ///
     /// # Cancel safety
     /// Safe.
@@ -185,7 +208,9 @@ impl Context {
         while let Err(lease) = self.try_begin_work() {
             if reported_node != Some(lease.serving_node) {
                 let text = match lease.serving_node {
-                    local_id if local_id == self.config().cluster.node_id => "ready: waits for a majority of the nodes".to_owned(),
+                    local_id if local_id == self.config().cluster.node_id => {
+                        "ready: waits for a majority of the nodes".to_owned()
+                    }
                     other if self.instance().daemon == Daemon::Gateway => {
                         format!("ready: takes no clients, because node {other} is not heard")
                     }
@@ -204,7 +229,8 @@ impl Context {
         true
     }
 
-    /// Completes when this daemon has begun to work and must now exit, because its lease has expired or its term is over.
+    /// Completes when this daemon has begun to work and must now exit, because its lease has expired or its term is
+    /// over.
     ///
     /// # Cancel safety
     /// Safe.
@@ -254,7 +280,8 @@ mod tests {
     use crate::launch::Launch;
 
     fn new_lease(serving_node: u16, serving_term: u64, expires_at_ms: u64) -> ServingLease {
-        let client_addrs = Addresses { tcp: "10.0.0.1:5100".into(), ws: "ws://10.0.0.1:5200".into(), ..Addresses::default() };
+        let client_addrs =
+            Addresses { tcp: "10.0.0.1:5100".into(), ws: "ws://10.0.0.1:5200".into(), ..Addresses::default() };
         ServingLease { serving_node, serving_term, expires_at_ms, client_addrs, session_losses: 0, can_deliver: true }
     }
 
@@ -276,7 +303,10 @@ mod tests {
         assert_eq!(ServingLease::read(folder.path()), Some(new_lease(1001, 0, 0)));
         ServingLease::write(Some(&new_lease(1001, 3, 9)), folder.path()).unwrap();
         let text = fs::read_to_string(folder.path().join(LEASE_FILE)).unwrap();
-        assert!(text.starts_with("1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n"), "that release reads the same there: {text}");
+        assert!(
+            text.starts_with("1001\n10.0.0.1:5100\nws://10.0.0.1:5200\n\n\n\n"),
+            "that release reads the same there: {text}"
+        );
     }
 
     #[test]
@@ -288,7 +318,10 @@ mod tests {
             assert_eq!(term_for(Daemon::Gateway, &ServingLease { session_losses: 2, ..other }), Some(2));
         }
         assert_eq!(
-            (term_for(Daemon::Api, &new_lease(8, 3, valid_until)), term_for(Daemon::Api, &new_lease(7, 3, valid_until))),
+            (
+                term_for(Daemon::Api, &new_lease(8, 3, valid_until)),
+                term_for(Daemon::Api, &new_lease(7, 3, valid_until))
+            ),
             (None, Some(3))
         );
         assert_eq!(term_for(Daemon::Gateway, &new_lease(8, 3, 1)), None, "no node that serves was heard for long");

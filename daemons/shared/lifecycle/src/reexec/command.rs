@@ -34,8 +34,8 @@ impl ReexecCommand {
         self.format
     }
 
-    /// Replaces this program by the new one, which gets `state`. The caller must keep the descriptors in `state` open across the exec.
-    /// Returns only on failure.
+    /// Replaces this program by the new one, which gets `state`. The caller must keep the descriptors in `state` open
+    /// across the exec. Returns only on failure.
     ///
     /// # Errors
     /// Always: the reason why this program continues.
@@ -104,14 +104,22 @@ fn is_fixed_at_spawn(key: &str, daemon: Daemon) -> bool {
 
 /// Returns all values that a reexec cannot change, as `key=value`.
 pub(crate) fn fixed_settings(config: &Config, daemon: Daemon) -> Vec<String> {
-    config.to_map().into_iter().filter(|(key, _)| is_fixed_at_spawn(key, daemon)).map(|(key, value)| format!("{key}={value}")).collect()
+    config
+        .to_map()
+        .into_iter()
+        .filter(|(key, _)| is_fixed_at_spawn(key, daemon))
+        .map(|(key, value)| format!("{key}={value}"))
+        .collect()
 }
 
-/// If `new` changes a value that a reexec cannot change, returns a description of it. Unreadable JSON is left for the new program to report.
+/// If `new` changes a value that a reexec cannot change, returns a description of it. Unreadable JSON is left for the
+/// new program to report.
 fn changed_fixed_settings(old: &Config, new: &str, daemon: Daemon) -> Option<&'static str> {
     let (new, invalid_keys) = Config::from_json_lenient(new).ok()?;
     let (old, new) = (old.to_map(), new.to_map());
-    let differs = |key: &&String| is_fixed_at_spawn(key, daemon) && (old.get(*key) != new.get(*key) || invalid_keys.contains(key));
+    let differs = |key: &&String| {
+        is_fixed_at_spawn(key, daemon) && (old.get(*key) != new.get(*key) || invalid_keys.contains(key))
+    };
     let key = old.keys().find(differs)?;
     Some(if ADDRESS_KEYS.contains(&key.as_str()) { "other addresses" } else { "other limits" })
 }
@@ -138,7 +146,10 @@ mod tests {
             |key: &str| changed_fixed_settings(&old, &format!(r#"{{"mode": "quiet", "{key}": "?"}}"#), Daemon::Gateway);
         assert_eq!([from_newer_release("addr"), from_newer_release("tlsAddr")], [Some("other addresses"); 2]);
         assert_eq!(
-            [from_newer_release("supervisor.daemons.gateway.pidsMax"), from_newer_release("supervisor.daemons.api.pidsMax")],
+            [
+                from_newer_release("supervisor.daemons.gateway.pidsMax"),
+                from_newer_release("supervisor.daemons.api.pidsMax")
+            ],
             [Some("other limits"), None]
         );
         let new_addr = r#"{"mode": "quiet", "addr": "0.0.0.0:7100"}"#;
@@ -149,7 +160,8 @@ mod tests {
         );
         let settings = fixed_settings(&old, Daemon::Gateway);
         assert!(
-            settings.len() == ADDRESS_KEYS.len() + LIMIT_KEYS.len() && settings.contains(&"addr=0.0.0.0:5100".to_owned()),
+            settings.len() == ADDRESS_KEYS.len() + LIMIT_KEYS.len()
+                && settings.contains(&"addr=0.0.0.0:5100".to_owned()),
             "{settings:?}"
         );
     }

@@ -17,12 +17,14 @@ use super::{HANDOVER_VAR, Handover, ROLLBACK_REASON_VAR};
 use crate::fd::NamedFds;
 use crate::panic;
 
-/// The new program must serve within this time. Otherwise the previous one is executed again. The supervisor waits for 5 s.
+/// The new program must serve within this time. Otherwise the previous one is executed again. The supervisor waits for
+/// 5 s.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for a lock during a rollback. A thread that holds it for longer probably hangs.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// State of reexecs: what the previous program left, and what the next program will need. It is shared with the thread that enforces the timeout.
+/// State of reexecs: what the previous program left, and what the next program will need. It is shared with the thread
+/// that enforces the timeout.
 #[derive(Debug, Default)]
 pub struct ReexecState {
     /// Copies of the launch descriptors. They exist until the drain, and only where a reexec is possible.
@@ -32,7 +34,8 @@ pub struct ReexecState {
 }
 
 impl ReexecState {
-    /// Creates the state and arms the rollback: the previous program is executed again if this one panics or does not serve in time.
+    /// Creates the state and arms the rollback: the previous program is executed again if this one panics or does not
+    /// serve in time.
     pub(crate) fn with_rollback(named_fds: Option<NamedFds>, mut handover: Option<Handover>) -> Arc<Self> {
         let timeout_rx = handover.as_mut().and_then(|handover| handover.rollback.as_mut()?.timeout_rx.take());
         let state = Arc::new(Self { named_fds: Mutex::new(named_fds), handover: Mutex::new(handover) });
@@ -51,7 +54,8 @@ impl ReexecState {
         state
     }
 
-    /// Executes the previous program again, if there is one and this program does not serve yet. Returns only when that is not possible.
+    /// Executes the previous program again, if there is one and this program does not serve yet. Returns only when that
+    /// is not possible.
     pub(crate) fn roll_back(&self, reason: &str) {
         let Some(mut handover) = self.handover.try_lock_for(LOCK_TIMEOUT) else { return };
         let Some(Handover { state, rollback: Some(rollback), .. }) = handover.as_mut() else { return };
@@ -61,13 +65,23 @@ impl ReexecState {
         let dups = rustix::io::dup(&*state).and_then(|state| Ok((state, rustix::io::dup(&rollback.program)?)));
         let error = match dups {
             Ok((state, program)) => {
-                // The parent-death signal is a per-thread setting. Set it again, because the thread that calls exec becomes the main thread.
+                // The parent-death signal is a per-thread setting. Set it again, because the thread that calls exec
+                // becomes the main thread.
                 if let Err(err) = set_parent_process_death_signal(rollback.parent_death_signal) {
                     tracing::warn!(%err, "this process will outlive its supervisor");
                 }
-                let vars = [(HANDOVER_VAR, format!("0:{}", state.as_raw_fd())), (ROLLBACK_REASON_VAR, reason.replace('\0', " "))];
+                let vars = [
+                    (HANDOVER_VAR, format!("0:{}", state.as_raw_fd())),
+                    (ROLLBACK_REASON_VAR, reason.replace('\0', " ")),
+                ];
                 let name = std::env::args_os().next().unwrap_or_default();
-                exec_program(format!("/proc/self/fd/{}", program.as_raw_fd()).as_ref(), &name, &vars, named_fds, &rollback.config)
+                exec_program(
+                    format!("/proc/self/fd/{}", program.as_raw_fd()).as_ref(),
+                    &name,
+                    &vars,
+                    named_fds,
+                    &rollback.config,
+                )
             }
             Err(err) => err.into(),
         };
@@ -75,8 +89,8 @@ impl ReexecState {
     }
 }
 
-/// Executes a program with the arguments of this process. `name` becomes its own name (`argv[0]`), and `vars` are added to the environment. Returns
-/// only when that fails.
+/// Executes a program with the arguments of this process. `name` becomes its own name (`argv[0]`), and `vars` are added
+/// to the environment. Returns only when that fails.
 pub(super) fn exec_program(
     program: &OsStr,
     name: &OsStr,
@@ -89,13 +103,15 @@ pub(super) fn exec_program(
         let args = std::iter::once(name.to_owned()).chain(std::env::args_os().skip(1));
         let args = args.map(|arg| to_cstring(&arg)).collect::<Result<Vec<_>, _>>()?;
         let vars = vars.iter().map(|(name, value)| (name.into(), value.into())).chain(inherited_env());
-        let vars = vars.map(|(name, value)| to_cstring(&[name, value].join("=".as_ref()))).collect::<Result<Vec<_>, _>>()?;
+        let vars =
+            vars.map(|(name, value)| to_cstring(&[name, value].join("=".as_ref()))).collect::<Result<Vec<_>, _>>()?;
         let program = to_cstring(program)?;
         named_fds.replace("config", config)?;
         named_fds.set_inheritable(true)?;
         // Block signals until the next program has installed its handlers: the mask survives the exec, handlers do not.
         SigSet::all().thread_block()?;
-        // Not `Command::exec`: it resets SIGPIPE to its default action, which ends the process, and does not undo this if the exec fails.
+        // Not `Command::exec`: it resets SIGPIPE to its default action, which ends the process, and does not undo this
+        // if the exec fails.
         Ok(nix::unistd::execve(&program, &args, &vars)?)
     };
     let Err(error) = execute();

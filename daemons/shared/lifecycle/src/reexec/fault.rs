@@ -1,4 +1,5 @@
-//! Fault injection for tests: makes a step of a reexec fail, or makes a program pretend to be a later release. It works only in the mode `test`.
+//! Fault injection for tests: makes a step of a reexec fail, or makes a program pretend to be a later release. It works
+//! only in the mode `test`.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -11,9 +12,9 @@ use wk_config::{Env, Mode};
 use super::ReexecState;
 use crate::exit::{Exit, Failure};
 
-/// Environment variable with the fault setting `<step>:<way>`, such as `pack:kill`. Ways: `error`, `panic`, `hang`, `kill`. With `format:2`, the
-/// program pretends that its state format is two versions newer. The value may also be the path of a file with the setting, so that it can change
-/// between reexecs.
+/// Environment variable with the fault setting `<step>:<way>`, such as `pack:kill`. Ways: `error`, `panic`, `hang`,
+/// `kill`. With `format:2`, the program pretends that its state format is two versions newer. The value may also be the
+/// path of a file with the setting, so that it can change between reexecs.
 const FAULT_VAR: &str = "WK_FAULT_REEXEC";
 
 /// Steps of a reexec, in their order.
@@ -48,21 +49,24 @@ impl ReexecStep {
         }
     }
 
-    /// False for the steps of the new program after a rollback, so that the restored program does not hit the same fault.
+    /// False for the steps of the new program after a rollback, so that the restored program does not hit the same
+    /// fault.
     fn can_fail(self, reexec_state: &ReexecState) -> bool {
-        let can_roll_back = || reexec_state.handover.lock().as_ref().is_some_and(|handover| handover.rollback.is_some());
+        let can_roll_back =
+            || reexec_state.handover.lock().as_ref().is_some_and(|handover| handover.rollback.is_some());
         !matches!(self, Self::Start | Self::LoadState | Self::Resume) || can_roll_back()
     }
 }
 
-/// Returns the state formats that a program can write and read: its own, and the previous one, which allows a downgrade.
-/// The fault setting is read only at the first call.
+/// Returns the state formats that a program can write and read: its own, and the previous one, which allows a
+/// downgrade. The fault setting is read only at the first call.
 #[must_use]
 pub fn state_formats(own_format: u32, mode: Mode) -> RangeInclusive<u32> {
     static FORMAT_OFFSET: OnceLock<u32> = OnceLock::new();
     let newest = own_format
-        + FORMAT_OFFSET
-            .get_or_init(|| read_fault_setting(mode).and_then(|text| text.trim().strip_prefix("format:")?.parse().ok()).unwrap_or(0));
+        + FORMAT_OFFSET.get_or_init(|| {
+            read_fault_setting(mode).and_then(|text| text.trim().strip_prefix("format:")?.parse().ok()).unwrap_or(0)
+        });
     newest.saturating_sub(1).max(1)..=newest
 }
 

@@ -1,5 +1,5 @@
-//! Trial run before a reexec. The new program is started as a child with the configuration on standard input, reports whether it can take over, and
-//! exits.
+//! Trial run before a reexec. The new program is started as a child with the configuration on standard input, reports
+//! whether it can take over, and exits.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
@@ -20,7 +20,8 @@ use crate::exit::{Exit, Failure, OrExit};
 
 /// Command line argument of a trial run.
 const TRIAL_FLAG: &str = "--takes-over";
-/// Prefixes of the two lines that a trial run prints: one with the newest state format that the program reads, and one with the oldest.
+/// Prefixes of the two lines that a trial run prints: one with the newest state format that the program reads, and one
+/// with the oldest.
 const FORMAT_MAX_PREFIX: &str = "reads states up to ";
 const FORMAT_MIN_PREFIX: &str = "and none before ";
 /// Timeout of a trial run.
@@ -44,7 +45,9 @@ pub(super) async fn run(program: &Path, config: &str, formats: &RangeInclusive<u
     match timeout(TRIAL_TIMEOUT, output).await {
         Ok(Ok(output)) => evaluate(&output, formats),
         Ok(Err(err)) => Err(failure(format!("{} cannot be tried: {err}", program.display()))),
-        Err(_) => Err(failure(format!("{} does not end its trial within {} s", program.display(), TRIAL_TIMEOUT.as_secs()))),
+        Err(_) => {
+            Err(failure(format!("{} does not end its trial within {} s", program.display(), TRIAL_TIMEOUT.as_secs())))
+        }
     }
 }
 
@@ -68,20 +71,24 @@ fn evaluate(output: &Output, formats: &RangeInclusive<u32>) -> Result<u32, pb::R
         Some(newest) if output.status.success() => Ok(newest.min(*formats.end())),
         _ => {
             let stderr: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(ERROR_CHARS_MAX).collect();
-            Err(pb::ReexecReply { why: format!("the program was tried and failed ({}): {stderr}", output.status), restart: false })
+            Err(pb::ReexecReply {
+                why: format!("the program was tried and failed ({}): {stderr}", output.status),
+                restart: false,
+            })
         }
     }
 }
 
-/// Performs the trial run in the new program. Prints the state formats that it reads (`format` is its own), then calls `check_config` to check the
-/// configuration from standard input.
+/// Performs the trial run in the new program. Prints the state formats that it reads (`format` is its own), then calls
+/// `check_config` to check the configuration from standard input.
 pub fn respond_to_trial(format: u32, check_config: impl FnOnce(&Config) -> Result<(), Failure>) -> ExitCode {
     let respond = || {
         let mut text = String::new();
         io::stdin().take(CONFIG_BYTES_MAX).read_to_string(&mut text).or_exit(Exit::Failed)?;
         let config = Config::from_json(&text);
         let formats = state_formats(format, config.as_ref().map_or(Mode::default(), |config| config.mode));
-        writeln!(io::stdout(), "{FORMAT_MAX_PREFIX}{}\n{FORMAT_MIN_PREFIX}{}", formats.end(), formats.start()).or_exit(Exit::Failed)?;
+        writeln!(io::stdout(), "{FORMAT_MAX_PREFIX}{}\n{FORMAT_MIN_PREFIX}{}", formats.end(), formats.start())
+            .or_exit(Exit::Failed)?;
         let config = config.or_exit(Exit::BadConfig)?;
         inject_fault(ReexecStep::Trial, config.mode, &ReexecState::default())?;
         check_config(&config)
@@ -120,7 +127,10 @@ mod tests {
 
     #[tokio::test]
     async fn trial_classifies_good_old_and_broken_programs() {
-        assert_eq!(run_script("[ \"$1\" = --takes-over ] && [ \"$(cat)\" = '{}' ] && echo 'reads states up to 2'").await, Ok(2));
+        assert_eq!(
+            run_script("[ \"$1\" = --takes-over ] && [ \"$(cat)\" = '{}' ] && echo 'reads states up to 2'").await,
+            Ok(2)
+        );
         // A program of the next release.
         assert_eq!(run_script("echo 'reads states up to 4'; echo and none before 3").await, Ok(3));
         let (reason, restart) = run_script("echo 'unexpected argument' >&2; exit 64").await.unwrap_err();
@@ -129,7 +139,8 @@ mod tests {
             let (reason, restart) = run_script(&format!("echo reads states {formats}")).await.unwrap_err();
             assert!(!restart && reason.contains(age), "{reason}");
         }
-        let (reason, restart) = run_script("echo 'reads states up to 2'; echo 'no library' >&2; exit 127").await.unwrap_err();
+        let (reason, restart) =
+            run_script("echo 'reads states up to 2'; echo 'no library' >&2; exit 127").await.unwrap_err();
         assert!(!restart && reason.contains("no library"), "{reason}");
         let missing = run(Path::new("/nowhere/wk-gateway"), "{}", &(1..=1)).await.unwrap_err();
         assert!(!missing.restart && missing.why.contains("/nowhere/wk-gateway"), "{missing:?}");

@@ -34,7 +34,8 @@ pub struct FileFollower {
 
 impl FileFollower {
     pub(super) fn start(files: ReplicatedFiles, table: TableWatch) -> io::Result<Self> {
-        let (cancel, (done_tx, done_rx), receiver) = (CancellationToken::new(), oneshot::channel(), FileReceiver::new(files));
+        let (cancel, (done_tx, done_rx), receiver) =
+            (CancellationToken::new(), oneshot::channel(), FileReceiver::new(files));
         let cancelled = cancel.clone();
         spawn_on_thread(async move {
             // Dropped when the thread is done, which [`FileFollower::stop`] waits for.
@@ -61,7 +62,12 @@ pub(super) struct FileReceiver {
 
 impl FileReceiver {
     pub(super) fn new(files: ReplicatedFiles) -> Self {
-        let local_files = files.list_folder("").ok().filter(|_| files.delete_extraneous).map(|(states, _)| states).unwrap_or_default();
+        let local_files = files
+            .list_folder("")
+            .ok()
+            .filter(|_| files.delete_extraneous)
+            .map(|(states, _)| states)
+            .unwrap_or_default();
         // The default state matches no node, so the serving node sends each of these files again or deletes it.
         let received = local_files.into_keys().map(|name| (name, pb::FileState::default())).collect();
         Self { files, received, partial: None }
@@ -99,7 +105,8 @@ impl FileReceiver {
 
     async fn follow_source(&mut self, socket: &Path, backoff: &mut Backoff) -> io::Result<()> {
         self.partial = None;
-        let options = DialOptions { keep_alive: Some((KEEP_ALIVE_TIMEOUT, KEEP_ALIVE_TIMEOUT)), response_timeout: None };
+        let options =
+            DialOptions { keep_alive: Some((KEEP_ALIVE_TIMEOUT, KEEP_ALIVE_TIMEOUT)), response_timeout: None };
         let channel = dial_with(socket, options).await.map_err(io::Error::other)?;
         let request = pb::FollowFilesRequest { have: self.received.clone() };
         let mut parts = FilesClient::new(channel).follow(request).await.map_err(io::Error::other)?.into_inner();
@@ -137,8 +144,8 @@ impl FileReceiver {
                 }
             }
             None => {
-                // Append to a file that has grown. Remove it from `have` until the write succeeds, so that the whole file is requested again after an
-                // error.
+                // Append to a file that has grown. Remove it from `have` until the write succeeds, so that the whole
+                // file is requested again after an error.
                 let previous = self.received.remove(&part.name);
                 let file = OpenOptions::new().write(true).open(&path)?;
                 if file.metadata()?.len() < part.at {
@@ -158,7 +165,8 @@ impl FileReceiver {
 
     /// Returns the path of a file. The name comes from another process, so it must not point outside the folder.
     fn path(&self, name: &str) -> io::Result<PathBuf> {
-        let is_inside = !name.is_empty() && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
+        let is_inside =
+            !name.is_empty() && Path::new(name).components().all(|part| matches!(part, Component::Normal(_)));
         if is_inside { Ok(self.files.folder.join(name)) } else { Err(io::ErrorKind::InvalidInput.into()) }
     }
 }

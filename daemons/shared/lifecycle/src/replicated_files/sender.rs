@@ -22,8 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CHARTS_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum size of a part of a file. Unit: bytes.
 const PART_BYTES: usize = 256 << 10;
-/// A folder can change twice within the resolution of its time stamp. So a listing is reused only if it was made at least this long after the last
-/// change. Unit: ms.
+/// A folder can change twice within the resolution of its time stamp. So a listing is reused only if it was made at
+/// least this long after the last change. Unit: ms.
 const MTIME_RESOLUTION_MS: i64 = 1_000;
 
 /// Service that sends the files.
@@ -36,8 +36,12 @@ impl files_server::Files for FilesService {
 
     async fn follow(&self, request: Request<pb::FollowFilesRequest>) -> Result<Response<Self::FollowStream>, Status> {
         let (out, parts) = mpsc::channel(4);
-        let sender =
-            FileSender { files: self.0.clone(), peer_files: request.into_inner().have, listings: HashMap::new(), charts_sent_at: None };
+        let sender = FileSender {
+            files: self.0.clone(),
+            peer_files: request.into_inner().have,
+            listings: HashMap::new(),
+            charts_sent_at: None,
+        };
         // The thread ends when the caller disconnects.
         spawn_on_thread(sender.run(out)).map_err(|err| Status::unavailable(err.to_string()))?;
         Ok(Response::new(ReceiverStream::new(parts)))
@@ -73,7 +77,8 @@ impl FileSender {
 
     async fn send_changes(&mut self, out: &mpsc::Sender<Result<pb::FilePart, Status>>) -> io::Result<()> {
         let current = self.list()?;
-        let deleted: Vec<String> = self.peer_files.keys().filter(|name| !current.contains_key(*name)).cloned().collect();
+        let deleted: Vec<String> =
+            self.peer_files.keys().filter(|name| !current.contains_key(*name)).cloned().collect();
         for name in deleted {
             self.peer_files.remove(&name);
             send(out, pb::FilePart { name, ..pb::FilePart::default() }).await?;
@@ -99,11 +104,11 @@ impl FileSender {
             file => file?,
         };
         let state = file_state(self.files.node, &file.metadata()?);
-        let previous = self
-            .peer_files
-            .get(&name)
-            .filter(|previous| (previous.node, previous.inode) == (state.node, state.inode) && previous.bytes < state.bytes);
-        let mut offset = previous.filter(|_| self.files.append_only.contains(&name.as_str())).map_or(0, |previous| previous.bytes);
+        let previous = self.peer_files.get(&name).filter(|previous| {
+            (previous.node, previous.inode) == (state.node, state.inode) && previous.bytes < state.bytes
+        });
+        let mut offset =
+            previous.filter(|_| self.files.append_only.contains(&name.as_str())).map_or(0, |previous| previous.bytes);
         loop {
             let mut data = vec![0; usize::try_from(state.bytes - offset).unwrap_or(PART_BYTES).min(PART_BYTES)];
             file.read_exact_at(&mut data, offset)?;

@@ -42,7 +42,14 @@ impl FakeServingNode {
     fn node_table(&self) -> pb::Table {
         let link_socket = self.data.path().join("link.sock").display().to_string();
         let (name, state) = ("api@0".into(), pb::State::Ready.into());
-        let api = pb::Instance { name, generation: 1, incarnation: u64::from(self.id) + 7, state, link_socket, ..Default::default() };
+        let api = pb::Instance {
+            name,
+            generation: 1,
+            incarnation: u64::from(self.id) + 7,
+            state,
+            link_socket,
+            ..Default::default()
+        };
         pb::Table { epoch: 1, node_id: self.id.into(), instances: vec![api], ..Default::default() }
     }
 }
@@ -52,7 +59,9 @@ fn serve(id: u16, data: &Path) -> JoinHandle<()> {
     drop(fs::remove_file(&socket));
     let listener = UnixListener::bind(socket).unwrap();
     let routes = Routes::new(replicated_files(id, data).into_service());
-    tokio::spawn(async move { wk_rpc::serve(listener, routes, ServeOptions::default(), std::future::pending()).await.unwrap() })
+    tokio::spawn(async move {
+        wk_rpc::serve(listener, routes, ServeOptions::default(), std::future::pending()).await.unwrap()
+    })
 }
 
 fn replicated_files(node: u16, data: &Path) -> ReplicatedFiles {
@@ -107,20 +116,30 @@ async fn follower_replicates_files_across_failover() {
     let (table_tx, table_rx) = watch::channel(table(&Table::default(), &first));
     let follower = replicated_files(1002, follower_dir.path()).follow(TableWatch::from_channel(table_rx)).unwrap();
     let has = |name: &'static str, expected: &str| read_file(follower_dir.path(), name).as_deref() == Some(expected);
-    wait_until("all files", || has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &long) && has("gone", "x")).await;
+    wait_until("all files", || {
+        has("operators", "ann") && has("erased/1f.json", "{}") && has("ledger", &long) && has("gone", "x")
+    })
+    .await;
     assert!(has("erased/2a.json", "mine"), "what this node alone has stays");
     assert_eq!(read_file(follower_dir.path(), "erased/lock"), None);
-    let mode = |name: &str| fs::metadata(follower_dir.path().join("api").join(name)).unwrap().permissions().mode() & 0o777;
+    let mode =
+        |name: &str| fs::metadata(follower_dir.path().join("api").join(name)).unwrap().permissions().mode() & 0o777;
     assert_eq!((mode("operators"), mode("ledger")), (0o600, 0o600));
 
     let audit_log = follower_dir.path().join("api/ledger");
     let old_handle = OpenOptions::new().read(true).open(&audit_log).unwrap();
-    OpenOptions::new().append(true).open(first.data.path().join("api/ledger")).unwrap().write_all(b"another\n").unwrap();
+    OpenOptions::new()
+        .append(true)
+        .open(first.data.path().join("api/ledger"))
+        .unwrap()
+        .write_all(b"another\n")
+        .unwrap();
     write_file(first.data.path(), "operators", "ann and ben");
     write_file(first.data.path(), "erased/3b.json", "{}");
     fs::remove_file(first.data.path().join("api/gone")).unwrap();
     let longer = format!("{long}another\n");
-    wait_until("changes", || has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &longer)).await;
+    wait_until("changes", || has("operators", "ann and ben") && has("erased/3b.json", "{}") && has("ledger", &longer))
+        .await;
     wait_until("an end", || read_file(follower_dir.path(), "gone").is_none()).await;
     assert_eq!(old_handle.metadata().unwrap().len(), longer.len() as u64, "only the end was sent");
 
@@ -147,7 +166,8 @@ async fn delete_extraneous_removes_local_only_files() {
     let replica = ReplicatedFiles { delete_extraneous: true, ..replicated_files(1002, follower_dir.path()) };
     let follower = replica.follow(TableWatch::from_channel(table_rx)).unwrap();
     wait_until("the same files", || {
-        read_file(follower_dir.path(), "a.json").as_deref() == Some("set") && read_file(follower_dir.path(), "removed.json").is_none()
+        read_file(follower_dir.path(), "a.json").as_deref() == Some("set")
+            && read_file(follower_dir.path(), "removed.json").is_none()
     })
     .await;
     follower.stop().await;
@@ -162,5 +182,8 @@ fn rejects_names_outside_the_folder() {
         let part = wk_proto::link::v1::FilePart { name: name.into(), state, at: 0, data: "x".into() };
         assert!(FileReceiver::new(replicated_files(1002, dir.path())).apply(part).is_err(), "{name}");
     }
-    assert_eq!(fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<PathBuf>>(), Vec::<PathBuf>::new());
+    assert_eq!(
+        fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect::<Vec<PathBuf>>(),
+        Vec::<PathBuf>::new()
+    );
 }

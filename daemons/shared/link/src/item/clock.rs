@@ -14,7 +14,8 @@ const fn accepted_ms_offset(kind: Kind) -> Option<usize> {
     }
 }
 
-/// Converts the time in a body to the clock of this node. `clock_offset_ms` is the clock of the other node minus that of this node.
+/// Converts the time in a body to the clock of this node. `clock_offset_ms` is the clock of the other node minus that
+/// of this node.
 pub fn to_local_clock(kind: Kind, body: Bytes, clock_offset_ms: i64) -> Bytes {
     let Some(offset) = accepted_ms_offset(kind) else { return body };
     let mut body = BytesMut::from(body);
@@ -62,7 +63,10 @@ mod tests {
             client_key: "k",
             peer_addr: "p",
         };
-        assert_eq!(Connect::decode(&encode_and_convert(Kind::Connect, &connect)), Ok(Connect { accepted_ms: 60, ..connect }));
+        assert_eq!(
+            Connect::decode(&encode_and_convert(Kind::Connect, &connect)),
+            Ok(Connect { accepted_ms: 60, ..connect })
+        );
         let send = Send {
             conn: ConnId(u64::MAX),
             message_id: -1,

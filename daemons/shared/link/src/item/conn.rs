@@ -35,7 +35,8 @@ pub struct Connect<'a> {
 }
 
 impl_body!(
-    Connect<'a>: conn, accepted_ms, version, json, device_flag, client_timestamp_ms, device_id, uid, token, client_key, peer_addr
+    Connect<'a>: conn, accepted_ms, version, json, device_flag, client_timestamp_ms, device_id, uid, token, client_key,
+    peer_addr
 );
 
 /// An authenticated connection, as the registry of the gateway stores it.
@@ -51,7 +52,8 @@ pub struct Session<'a> {
     pub encrypted: bool,
     /// True for a JSON-RPC client that uses keys in `snake_case`.
     pub snake_case: bool,
-    /// True when the user logged in with a valid token. UNTIL 0.4: always false from a gateway that does not know this field.
+    /// True when the user logged in with a valid token. UNTIL 0.4: always false from a gateway that does not know this
+    /// field.
     pub has_valid_token: bool,
     /// Device class.
     pub device_flag: DeviceFlag,
@@ -71,7 +73,11 @@ pub struct Session<'a> {
 
 impl std::fmt::Debug for Session<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Session").field("conn", &self.conn).field("uid", &self.uid).field("version", &self.version).finish_non_exhaustive()
+        f.debug_struct("Session")
+            .field("conn", &self.conn)
+            .field("uid", &self.uid)
+            .field("version", &self.version)
+            .finish_non_exhaustive()
     }
 }
 
@@ -80,7 +86,10 @@ impl<'a> Body<'a> for Session<'a> {
         out.put_u64_le(self.conn.0);
         out.put_u8(self.version);
         out.put_u8(
-            u8::from(self.json) | u8::from(self.encrypted) << 1 | u8::from(self.snake_case) << 2 | u8::from(self.has_valid_token) << 3,
+            u8::from(self.json)
+                | u8::from(self.encrypted) << 1
+                | u8::from(self.snake_case) << 2
+                | u8::from(self.has_valid_token) << 3,
         );
         out.put_u8(self.device_flag.0);
         out.put_u8(self.device_level.0);
@@ -126,7 +135,8 @@ pub struct ConnClosed<'a> {
 
 impl_body!(ConnClosed<'a>: conn, uid, device_flag);
 
-/// A data channel that a connection has subscribed to, or unsubscribed from. It is sent after the session of the connection.
+/// A data channel that a connection has subscribed to, or unsubscribed from. It is sent after the session of the
+/// connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subscription<'a> {
     /// Connection id.
@@ -142,7 +152,8 @@ impl_body!(Subscription<'a>: conn, channel_id);
 pub struct Connack<'a> {
     /// Connection id.
     pub conn: ConnId,
-    /// Success, or the reason for the refusal. After a refusal the gateway writes the CONNACK and closes the connection.
+    /// Success, or the reason for the refusal. After a refusal the gateway writes the CONNACK and closes the
+    /// connection.
     pub reason: Reason,
     /// Device level, on success.
     pub device_level: DeviceLevel,
@@ -158,7 +169,8 @@ pub struct Connack<'a> {
     pub server_key: &'a str,
     /// Salt of 16 characters, or empty.
     pub salt: &'a str,
-    /// True when the user logged in with a valid token. UNTIL 0.4: a worker of an earlier release omits this field, which then reads as false.
+    /// True when the user logged in with a valid token. UNTIL 0.4: a worker of an earlier release omits this field,
+    /// which then reads as false.
     pub has_valid_token: bool,
 }
 

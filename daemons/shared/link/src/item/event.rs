@@ -44,7 +44,8 @@ pub struct Event<'a> {
 }
 
 impl_body!(
-    Event<'a>: event_number, request_hash, accepted_ms, occurred_at_ms, message_id, channel_type, channel_id, sender_channel_id, from_uid, client_msg_no, id, kind, key,
+    Event<'a>: event_number, request_hash, accepted_ms, occurred_at_ms, message_id, channel_type, channel_id,
+    sender_channel_id, from_uid, client_msg_no, id, kind, key,
     visibility, ..payload
 );
 
@@ -69,11 +70,19 @@ pub enum EventRefusal {
 }
 
 impl EventRefusal {
-    const ALL: [Self; 7] =
-        [Self::KeyClosed, Self::OtherChannel, Self::TooLarge, Self::TooManyKeys, Self::Busy, Self::DiskFull, Self::Failed];
+    const ALL: [Self; 7] = [
+        Self::KeyClosed,
+        Self::OtherChannel,
+        Self::TooLarge,
+        Self::TooManyKeys,
+        Self::Busy,
+        Self::DiskFull,
+        Self::Failed,
+    ];
 }
 
-/// Result of an [`Event`], for the waiting HTTP request. It is not sent again after a restart of the api daemon, because the request has ended then.
+/// Result of an [`Event`], for the waiting HTTP request. It is not sent again after a restart of the api daemon,
+/// because the request has ended then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventDone<'a> {
     /// Run of the api that sent the event.
@@ -100,14 +109,19 @@ impl Body<'_> for Option<EventRefusal> {
     fn read(r: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
         match r.u8(field)? {
             0 => Ok(None),
-            n => EventRefusal::ALL.into_iter().find(|refusal| *refusal as u8 == n).map(Some).ok_or(DecodeError::OutOfRange(field)),
+            n => EventRefusal::ALL
+                .into_iter()
+                .find(|refusal| *refusal as u8 == n)
+                .map(Some)
+                .ok_or(DecodeError::OutOfRange(field)),
         }
     }
 }
 
 impl_body!(EventDone<'a>: api_incarnation, event_number, refusal, seq, status, id, from_uid);
 
-/// An EVENT for the receivers that a push worker owns. It is not retried: a client that misses it gets the final state when it reads the message.
+/// An EVENT for the receivers that a push worker owns. It is not retried: a client that misses it gets the final state
+/// when it reads the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventOut<'a> {
     /// Time according to the backend. Unit: ms since 1970.
@@ -124,7 +138,8 @@ pub struct EventOut<'a> {
 
 impl_body!(EventOut<'a>: occurred_at_ms, id, kind, data, ..receivers);
 
-/// Notice that a stored message was edited. It is not retried, because clients also ask for edits when a chat is opened.
+/// Notice that a stored message was edited. It is not retried, because clients also ask for edits when a chat is
+/// opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EditNotice<'a> {
     /// Time of the edit. Unit: ms since 1970.
@@ -185,11 +200,20 @@ mod tests {
         assert_eq!(Event::decode(&bytes), Ok(event));
         assert_eq!(Event::decode(&bytes[..bytes.len() - 4]), Err(DecodeError::InvalidUtf8("payload")));
         for refusal in EventRefusal::ALL.map(Some).into_iter().chain([None]) {
-            let done = EventDone { api_incarnation: 7, event_number: 1, refusal, seq: 2, status: "open", id: "e", from_uid: "bot" };
+            let done = EventDone {
+                api_incarnation: 7,
+                event_number: 1,
+                refusal,
+                seq: 2,
+                status: "open",
+                id: "e",
+                from_uid: "bot",
+            };
             assert_eq!(EventDone::decode(&Encoder::default().encode(&done)), Ok(done));
         }
         let (count, list) = Receivers::encode_list(["ann", "ben"]);
-        let out = EventOut { occurred_at_ms: 4, id: "e", kind: "x", data: b"{}", receivers: Receivers::new(count, &list) };
+        let out =
+            EventOut { occurred_at_ms: 4, id: "e", kind: "x", data: b"{}", receivers: Receivers::new(count, &list) };
         let bytes = Encoder::default().encode(&out);
         assert_eq!(EventOut::decode(&bytes), Ok(out));
         let notice = EditNotice {

@@ -9,8 +9,8 @@ use crate::codec::{DecodeError, Reader};
 /// Size of an encoded connection id. Unit: bytes.
 const CONN_BYTES: usize = 8;
 
-/// Frame for connections of one gateway: a whole binary frame, or one JSON text. The gateway adds WebSocket headers, and encrypts the payload of a
-/// RECV for each connection that has keys.
+/// Frame for connections of one gateway: a whole binary frame, or one JSON text. The gateway adds WebSocket headers,
+/// and encrypts the payload of a RECV for each connection that has keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameOut<'a> {
     /// Connections, as [`ConnId::0`] in little-endian order. Their clients have the same protocol version.
@@ -76,7 +76,8 @@ mod tests {
     #[test]
     fn frame_out_round_trips_its_conns() {
         let (one, two) = (ConnId(1), ConnId(u64::MAX));
-        let body = Encoder::default().encode(&FrameOut { conns: &[one.0.to_le_bytes(), two.0.to_le_bytes()], frame: b"frame" });
+        let body = Encoder::default()
+            .encode(&FrameOut { conns: &[one.0.to_le_bytes(), two.0.to_le_bytes()], frame: b"frame" });
         let decoded = FrameOut::decode(&body).expect("own bytes");
         assert_eq!((decoded.conns().collect::<Vec<_>>(), decoded.frame), (vec![one, two], &b"frame"[..]));
         assert!((0..body.len() - b"frame".len()).all(|len| FrameOut::decode(&body[..len]).is_err()));

@@ -1,4 +1,5 @@
-//! Items with which a channel worker asks a hook (a backend or a plugin) about a message, before it is stored or delivered.
+//! Items with which a channel worker asks a hook (a backend or a plugin) about a message, before it is stored or
+//! delivered.
 
 use bytes::{BufMut, BytesMut};
 use wk_types::{ChannelType, ConnId, DeviceFlag, DeviceLevel, Incarnation, Reason};
@@ -92,7 +93,8 @@ impl<'a> Body<'a> for HookDecision<'a> {
 
 impl_body!(Verdict<'a>: worker_incarnation, request_id, decision);
 
-/// Tells whether a plugin wants to be asked before a message is sent. Every worker gets it at its start and after each change.
+/// Tells whether a plugin wants to be asked before a message is sent. Every worker gets it at its start and after each
+/// change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SendHook {
     /// True when there is such a plugin.
@@ -122,7 +124,8 @@ mod tests {
         };
         let device = Device { flag: DeviceFlag(1), level: DeviceLevel::MASTER, id: "phone" };
         let (conn, channel_type) = (ConnId(3), ChannelType::PERSON);
-        let request = HookRequest { request_id: 1, deadline_ms: 2, conn, device, channel_type, channel_id: "ben", message };
+        let request =
+            HookRequest { request_id: 1, deadline_ms: 2, conn, device, channel_type, channel_id: "ben", message };
         let bytes = Encoder::default().encode(&request);
         assert_eq!(HookRequest::decode(&bytes), Ok(request));
         assert!((0..bytes.len()).all(|len| HookRequest::decode(&bytes[..len]).is_err()));

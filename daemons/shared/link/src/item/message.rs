@@ -9,7 +9,8 @@ use crate::codec::{DecodeError, Reader, TailField, put_text};
 use crate::impl_body;
 use crate::record::Message;
 
-/// A SEND of a client with its fields decoded. Payload and msgKey are still as the client sent them. Settled when the response has reached the gateway.
+/// A SEND of a client with its fields decoded. Payload and msgKey are still as the client sent them. Settled when the
+/// response has reached the gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Send<'a> {
     /// Connection id.
@@ -40,16 +41,19 @@ pub struct Send<'a> {
     pub topic: &'a str,
     /// msgKey, 32 characters or empty.
     pub msg_key: &'a str,
-    /// Payload as the client sent it: base64 of the ciphertext for the binary protocol, plain for JSON-RPC and noEncrypt.
+    /// Payload as the client sent it: base64 of the ciphertext for the binary protocol, plain for JSON-RPC and
+    /// noEncrypt.
     pub payload: &'a [u8],
 }
 
 impl_body!(
-    Send<'a>: conn, message_id, accepted_ms, flags, setting, client_seq, expire, channel_type, uid, channel_id, client_msg_no, stream_no, topic, msg_key,
+    Send<'a>: conn, message_id, accepted_ms, flags, setting, client_seq, expire, channel_type, uid, channel_id,
+    client_msg_no, stream_no, topic, msg_key,
     ..payload
 );
 
-/// Response to a [`Send`], or to a [`ChannelSend`] of the api. The gateway already has the other fields of the client's response.
+/// Response to a [`Send`], or to a [`ChannelSend`] of the api. The gateway already has the other fields of the client's
+/// response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sendack {
     /// Message id that the gateway or api daemon assigned. It identifies the waiting request.
@@ -133,7 +137,8 @@ pub struct ChannelSend<'a> {
     pub conn: ConnId,
     /// Time of acceptance, in monotonic ms of the node.
     pub accepted_ms: u64,
-    /// True for a message of the HTTP API (sender device `____device`): it gets no SENDACK, and the sender's permissions are not checked.
+    /// True for a message of the HTTP API (sender device `____device`): it gets no SENDACK, and the sender's
+    /// permissions are not checked.
     pub system_device: bool,
     /// Channel type.
     pub channel_type: ChannelType,
@@ -147,10 +152,12 @@ pub struct ChannelSend<'a> {
     pub message: Message<'a>,
 }
 
-impl_body!(ChannelSend<'a>: conn, accepted_ms, system_device, channel_type, channel_id, sender_channel_id, receivers, message);
+impl_body!(ChannelSend<'a>: conn, accepted_ms, system_device, channel_type, channel_id, sender_channel_id, receivers,
+    message);
 
 impl<'a> ChannelSend<'a> {
-    /// Reads the body. Also returns the bytes of the message, as [`Message::encode`] wrote them, and the bytes after it: a [`Device`], or nothing.
+    /// Reads the body. Also returns the bytes of the message, as [`Message::encode`] wrote them, and the bytes after
+    /// it: a [`Device`], or nothing.
     ///
     /// # Errors
     /// The bytes are not a valid body.
@@ -174,7 +181,8 @@ pub struct DeviceSend<'a> {
 
 impl_body!(DeviceSend<'a>: send, device);
 
-/// The permissions or lists of a user's person channel (type 1) have changed, so the cached permissions of this user are invalid.
+/// The permissions or lists of a user's person channel (type 1) have changed, so the cached permissions of this user
+/// are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PersonRulesChanged<'a> {
     /// User whose permissions have changed.
@@ -183,10 +191,12 @@ pub struct PersonRulesChanged<'a> {
 
 impl_body!(PersonRulesChanged<'a>: uid);
 
-/// One message for the receivers that a push worker owns. Settled when the gateways have received all its RECVs, and its offline notices are queued.
+/// One message for the receivers that a push worker owns. Settled when the gateways have received all its RECVs, and
+/// its offline notices are queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deliver<'a> {
-    /// Connection of the sender, which does not get the message. `NONE` for the API. For stream messages: [`Deliver::STREAM_STARTED`] or [`Deliver::STREAM_FINISHED`].
+    /// Connection of the sender, which does not get the message. `NONE` for the API. For stream messages:
+    /// [`Deliver::STREAM_STARTED`] or [`Deliver::STREAM_FINISHED`].
     pub sender_conn: ConnId,
     /// Sequence number; 0 when the message is not stored.
     pub message_seq: MessageSeq,
@@ -205,17 +215,19 @@ pub struct Deliver<'a> {
 }
 
 impl Deliver<'_> {
-    /// Value of `sender_conn` for a stream message whose text is still being written. Only clients that support EVENTs get it now.
+    /// Value of `sender_conn` for a stream message whose text is still being written. Only clients that support EVENTs
+    /// get it now.
     pub const STREAM_STARTED: ConnId = ConnId(u64::MAX);
-    /// Value of `sender_conn` for a stream message whose text is complete. Only clients that do not support EVENTs get it now, because the others
-    /// already have it.
+    /// Value of `sender_conn` for a stream message whose text is complete. Only clients that do not support EVENTs get
+    /// it now, because the others already have it.
     pub const STREAM_FINISHED: ConnId = ConnId(u64::MAX - 1);
-    /// Prefix of the client number of the unstored command that tells phones of a user's edit. Offline receivers are not reported for it, and
-    /// connections that get `message_updated` do not get it.
+    /// Prefix of the client number of the unstored command that tells phones of a user's edit. Offline receivers are
+    /// not reported for it, and connections that get `message_updated` do not get it.
     pub const EDIT_COMMAND_PREFIX: &'static str = "wk.edit.";
 }
 
-/// List of uids inside a [`Deliver`] (encoded once for each tag, and copied into each item), a [`ChannelSend`] or a [`super::OfflineNotice`].
+/// List of uids inside a [`Deliver`] (encoded once for each tag, and copied into each item), a [`ChannelSend`] or a
+/// [`super::OfflineNotice`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receivers<'a> {
     count: u32,
@@ -286,10 +298,11 @@ impl<'a> TailField<'a> for Receivers<'a> {
     }
 }
 
-impl_body!(Deliver<'a>: sender_conn, message_seq, timestamp_s, channel_type, channel_id, sender_channel_id, message, ..receivers);
+impl_body!(Deliver<'a>: sender_conn, message_seq, timestamp_s, channel_type, channel_id, sender_channel_id, message,
+    ..receivers);
 
-/// Bytes for one connection: a whole binary frame, or one JSON text. UNTIL 0.4: remove it with its kind. Push workers of an earlier release send it
-/// with an encrypted payload instead of a [`super::FrameOut`].
+/// Bytes for one connection: a whole binary frame, or one JSON text. UNTIL 0.4: remove it with its kind. Push workers
+/// of an earlier release send it with an encrypted payload instead of a [`super::FrameOut`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecvOut<'a> {
     /// Connection id.

@@ -6,8 +6,8 @@ use super::Receivers;
 use crate::impl_body;
 use crate::record::Message;
 
-/// Receivers of a message who have no device that counts as online (`docs/protocol/webhooks.md` §4). Settled when the backend has taken the notice,
-/// or when it is stored for the backend.
+/// Receivers of a message who have no device that counts as online (`docs/protocol/webhooks.md` §4). Settled when the
+/// backend has taken the notice, or when it is stored for the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OfflineNotice<'a> {
     /// Sequence number; 0 when the message is not stored.
@@ -38,7 +38,8 @@ pub struct UserBindings<'a> {
 
 impl_body!(UserBindings<'a>: reset, ..uids);
 
-/// A connection of a user was opened or closed (`docs/protocol/webhooks.md` §5). Settled like [`OfflineNotice`]. The items of a user keep their order.
+/// A connection of a user was opened or closed (`docs/protocol/webhooks.md` §5). Settled like [`OfflineNotice`]. The
+/// items of a user keep their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OnlineNotice<'a> {
     /// Connection id.
@@ -51,7 +52,8 @@ pub struct OnlineNotice<'a> {
     pub device_conn_count: u32,
     /// Number of all connections of the user, after the change.
     pub total_conn_count: u32,
-    /// If not 0, earlier items of this sender are waiting in the spool (the durable queue), and this is the time of the newest. Unit: ms since 1970.
+    /// If not 0, earlier items of this sender are waiting in the spool (the durable queue), and this is the time of the
+    /// newest. Unit: ms since 1970.
     pub last_spooled_ms: u64,
     /// User.
     pub uid: &'a str,

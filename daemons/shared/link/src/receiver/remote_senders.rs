@@ -1,7 +1,8 @@
 //! Senders on other nodes. A sender is accepted only while the node table lists its current incarnation.
 //!
 //! When a sender leaves the table, its items and connections are dropped. When it returns, it sends its preamble again.
-//! A sender that connects before it is in the table is refused and retries, because responses to its items could not be routed yet.
+//! A sender that connects before it is in the table is refused and retries, because responses to its items could not be
+//! routed yet.
 
 use wk_rpc::{Table, TableWatch};
 use wk_types::{Daemon, Incarnation, ProcessAddr};

@@ -1,4 +1,5 @@
-//! State of a ring for a handover at a reexec. The patterns list every field, so that adding a field causes a compile error here.
+//! State of a ring for a handover at a reexec. The patterns list every field, so that adding a field causes a compile
+//! error here.
 
 use std::collections::VecDeque;
 
@@ -9,7 +10,8 @@ use super::{Completion, Entry, Keep, Ring, Window};
 use crate::item::{Encoder, Kind, Receipt, Recvack};
 
 impl Ring {
-    /// Returns the state with all unfinished items. The state of the current stream and the waiting tasks are not included.
+    /// Returns the state with all unfinished items. The state of the current stream and the waiting tasks are not
+    /// included.
     pub fn pack(&self) -> pb::RingState {
         let Self {
             entries,
@@ -41,7 +43,8 @@ impl Ring {
         let pb::RingState { first, items, next, sent_ever, received, suspect_to, suspects_together } = state;
         let entries = items.into_iter().map(Entry::unpack).collect::<Option<VecDeque<Entry>>>()?;
         let end = first.checked_add(entries.len() as u64)?;
-        let is_valid = first > 0 && first <= received.checked_add(1)? && received < next && next <= end && sent_ever < end;
+        let is_valid =
+            first > 0 && first <= received.checked_add(1)? && received < next && next <= end && sent_ever < end;
         is_valid.then(|| Self {
             base: first,
             next,
@@ -65,8 +68,9 @@ fn split_receipts(mut items: Vec<pb::ItemState>) -> Vec<pb::ItemState> {
     let (mut encoder, mut extra_items) = (Encoder::default(), Vec::new());
     for item in items.iter_mut().filter(|item| item.kind == u32::from(Kind::Receipts as u8)) {
         let receipts = std::mem::take(&mut item.body);
-        let mut bodies = Receipt::decode_all(&receipts)
-            .map(|Receipt { conn, message_id, message_seq }| encoder.encode(&Recvack { conn, message_id, message_seq, flags: 0, uid: "" }));
+        let mut bodies = Receipt::decode_all(&receipts).map(|Receipt { conn, message_id, message_seq }| {
+            encoder.encode(&Recvack { conn, message_id, message_seq, flags: 0, uid: "" })
+        });
         // The first RECVACK keeps the position of the item. The others are appended.
         (item.kind, item.body) = (u32::from(Kind::Recvack as u8), bodies.next().unwrap_or_default());
         extra_items.extend(bodies.map(|body| pb::ItemState { body, ..item.clone() }));

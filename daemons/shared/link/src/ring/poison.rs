@@ -1,4 +1,5 @@
-//! Finds the item that crashes a receiver. All items in flight at the crashes are *suspects*, which are narrowed down until one is left.
+//! Finds the item that crashes a receiver. All items in flight at the crashes are *suspects*, which are narrowed down
+//! until one is left.
 
 use bytes::Bytes;
 use wk_types::Bucket;
@@ -9,8 +10,9 @@ use crate::item::Kind;
 /// Number of crashes with the same item in flight after which the item is examined (`docs/links-and-moves.md` §2).
 /// If the receiver was handling this item at the last crash, the item is refused.
 ///
-/// If it is unknown which item was being handled, the suspects are sent in groups of [`SUSPECT_GROUP_SIZE`], and after one more crash one by one.
-/// An item that was the only one in flight at a further crash is refused. All others are delivered normally.
+/// If it is unknown which item was being handled, the suspects are sent in groups of [`SUSPECT_GROUP_SIZE`], and after
+/// one more crash one by one. An item that was the only one in flight at a further crash is refused. All others are
+/// delivered normally.
 pub const CRASHES_MAX: u8 = 2;
 /// Number of suspects that are sent together. Each group waits until the one before is settled.
 pub(super) const SUSPECT_GROUP_SIZE: usize = 32;
@@ -31,7 +33,8 @@ pub struct PoisonedEntry {
 impl Ring {
     /// Counts the crash of a receiver for all items in flight. Returns the faulty item, if it is known.
     pub(super) fn record_crash(&mut self, in_progress: Option<Position>) -> Option<PoisonedEntry> {
-        // Count every item that was sent, not only the confirmed ones: the receiver can crash on an item before it confirms it.
+        // Count every item that was sent, not only the confirmed ones: the receiver can crash on an item before it
+        // confirms it.
         let last_sent = self.received.max(self.next.saturating_sub(1)).min(self.end().saturating_sub(1));
         let mut in_flight = 0_usize;
         let mut crashes_max = 0;

@@ -57,7 +57,12 @@ fn only_a_few_recvacks_can_be_delayed() {
     let mut ring = Ring::default();
     let can_delay_after_acks = |ring: &mut Ring, count: usize| {
         for _ in 0..count {
-            let item = Outgoing { bucket: bucket(), kind: Kind::Recvack, body: Bytes::from_static(b"a"), keep: Keep::UntilReceived };
+            let item = Outgoing {
+                bucket: bucket(),
+                kind: Kind::Recvack,
+                body: Bytes::from_static(b"a"),
+                keep: Keep::UntilReceived,
+            };
             ring.push(item, Completion::Ignore);
         }
         ring.can_delay()
@@ -90,7 +95,10 @@ fn new_receiver_gets_unsettled_items_in_order() {
     assert!(ring.on_stream(0, Restart::AfterCrash(None)).is_none());
     let batch = ring.next_batch().expect("everything");
     let items = second.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes");
-    assert_eq!(items.iter().map(|i| (i.body[0], i.replay)).collect::<Vec<_>>(), [(0, true), (2, true), (3, true), (4, false)]);
+    assert_eq!(
+        items.iter().map(|i| (i.body[0], i.replay)).collect::<Vec<_>>(),
+        [(0, true), (2, true), (3, true), (4, false)]
+    );
 }
 
 #[test]
@@ -206,7 +214,8 @@ enum Step {
     Reexec(bool),
 }
 
-/// Returns the ring after a handover. Waiters are not part of the packed state, so the test moves them over to keep counting them.
+/// Returns the ring after a handover. Waiters are not part of the packed state, so the test moves them over to keep
+/// counting them.
 fn after_reexec(mut ring: Ring) -> Ring {
     let state = ring.pack();
     let mut restored = Ring::unpack(state.clone(), Window::default()).expect("own state");
@@ -238,8 +247,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// Under any faults: each `UntilSettled` item is settled or refused, no run gets an item twice, each run gets its items in order, and each
-    /// position has the body that was pushed. A waiter gets a success only if its item was done.
+    /// Under any faults: each `UntilSettled` item is settled or refused, no run gets an item twice, each run gets its
+    /// items in order, and each position has the body that was pushed. A waiter gets a success only if its item was
+    /// done.
     #[test]
     fn no_loss_or_reordering_under_faults(steps in steps()) {
         let mut ring = Ring::default();
@@ -270,7 +280,8 @@ proptest! {
                     pushed += 1;
                     let keep = if until_settled { Keep::UntilSettled } else { Keep::UntilReceived };
                     let (waiter, done_rx) = oneshot::channel();
-                    ring.push(Outgoing { bucket: bucket(), kind: Kind::Send, body: Bytes::copy_from_slice(&body), keep }, Completion::Waiter(waiter));
+                    ring.push(Outgoing { bucket: bucket(), kind: Kind::Send, body: Bytes::copy_from_slice(&body),
+                        keep }, Completion::Waiter(waiter));
                     waiters.push((until_settled, done_rx));
                     bodies.push(body);
                 }
@@ -315,7 +326,8 @@ proptest! {
                 for item in inbox.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes") {
                     prop_assert!(item.position > last_position);
                     last_position = item.position;
-                    prop_assert_eq!(Some(&item.body[..]), usize::try_from(item.position - 1).ok().and_then(|at| bodies.get(at)).map(|b| &b[..]));
+                    prop_assert_eq!(Some(&item.body[..]),
+                        usize::try_from(item.position - 1).ok().and_then(|at| bodies.get(at)).map(|b| &b[..]));
                     unsettled.push(item.position);
                 }
             }
@@ -326,7 +338,8 @@ proptest! {
             for p in unsettled.drain(..) { settle(&mut inbox, &mut failed, p); }
             report(&mut ring, &mut inbox, &mut notified);
             while let Some(batch) = ring.next_batch() {
-                unsettled.extend(inbox.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes").iter().map(|i| i.position));
+                unsettled.extend(inbox.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes")
+                    .iter().map(|i| i.position));
             }
         }
         prop_assert!(ring.is_empty());
@@ -355,7 +368,10 @@ fn handover_splits_receipts_into_recvacks() {
     let mut ring = Ring::default();
     let receipt = |conn| Receipt { conn: ConnId(conn), message_id: 7, message_seq: 8 };
     let body = [receipt(1), receipt(2)].map(Receipt::to_bytes).concat().concat();
-    ring.push(Outgoing { bucket: bucket(), kind: Kind::Receipts, body: body.into(), keep: Keep::UntilReceived }, Completion::Ignore);
+    ring.push(
+        Outgoing { bucket: bucket(), kind: Kind::Receipts, body: body.into(), keep: Keep::UntilReceived },
+        Completion::Ignore,
+    );
     push(&mut ring, 3, Keep::UntilSettled);
     let state = ring.pack();
     let push_acks = state.items.iter().filter(|item| item.kind == u32::from(Kind::Recvack as u8));
@@ -391,7 +407,12 @@ fn handover_preserves_tokens_and_refuses_invalid_state() {
 #[test]
 fn routed_items_move_to_next_owner_with_replay_flag() {
     let (mut ring, mut inbox) = (Ring::default(), Inbox::default());
-    let item = |n: u8| Outgoing { bucket: bucket(), kind: Kind::Send, body: Bytes::copy_from_slice(&[n]), keep: Keep::UntilSettled };
+    let item = |n: u8| Outgoing {
+        bucket: bucket(),
+        kind: Kind::Send,
+        body: Bytes::copy_from_slice(&[n]),
+        keep: Keep::UntilSettled,
+    };
     for n in 0..2 {
         ring.push_routed(item(n), Completion::Token(u64::from(n) + 1), false);
     }
@@ -402,7 +423,10 @@ fn routed_items_move_to_next_owner_with_replay_flag() {
     ring.on_report(&report, &mut Vec::new());
     ring.push_routed(item(3), Completion::Ignore, false);
     let routed: Vec<_> = ring.take_routed();
-    assert_eq!(routed.iter().map(|(item, _, is_replay)| (item.body[0], *is_replay)).collect::<Vec<_>>(), [(1, true), (3, false)]);
+    assert_eq!(
+        routed.iter().map(|(item, _, is_replay)| (item.body[0], *is_replay)).collect::<Vec<_>>(),
+        [(1, true), (3, false)]
+    );
     assert_eq!((ring.unsettled(), ring.clear().len()), (1, 1), "what was meant for this slot alone is left");
     // The next owner gets the replay flag on items that the old owner may have handled.
     let (mut ring, mut inbox) = (Ring::default(), Inbox::default());
@@ -422,7 +446,10 @@ fn report_requests_depend_on_load() {
         push(&mut ring, n, Keep::UntilSettled);
         let batch = ring.next_batch().expect("a lone item never waits");
         inbox.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes");
-        assert_eq!(inbox.report_urgency(), if batch.wants_report { ReportUrgency::Immediate } else { ReportUrgency::Receipts });
+        assert_eq!(
+            inbox.report_urgency(),
+            if batch.wants_report { ReportUrgency::Immediate } else { ReportUrgency::Receipts }
+        );
         if batch.wants_report {
             report_requests.push(n);
             ring.on_report(&inbox.take_report().expect("receipts"), &mut Vec::new());
@@ -433,7 +460,11 @@ fn report_requests_depend_on_load() {
         for _ in 0..8 {
             push(&mut ring, n, Keep::UntilSettled);
         }
-        assert_eq!(ring.next_batch().map(|batch| batch.wants_report), (n < 2).then_some(true), "the credit is two batches");
+        assert_eq!(
+            ring.next_batch().map(|batch| batch.wants_report),
+            (n < 2).then_some(true),
+            "the credit is two batches"
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! Detects a process on another node that does not get its items fast enough, because the network between the nodes is too slow. No I/O.
+//! Detects a process on another node that does not get its items fast enough, because the network between the nodes is
+//! too slow. No I/O.
 //!
 //! Only time with a connection counts, because a backlog from an outage is sent soon after the connection returns.
 
@@ -13,7 +14,8 @@ const LAG_MAX: Duration = Duration::from_secs(20);
 /// Measures how far a process is behind.
 #[derive(Debug, Default)]
 pub(super) struct LagDetector {
-    /// End position of the ring when the measurement began. All items that were waiting at that time have lower positions.
+    /// End position of the ring when the measurement began. All items that were waiting at that time have lower
+    /// positions.
     end: Position,
     /// Maximum number of waiting items since then.
     backlog_max: usize,
@@ -45,8 +47,8 @@ mod tests {
     use crate::item::Kind;
     use crate::ring::{Completion, Keep, Outgoing};
 
-    /// Simulates a link with a backlog of `backlog` items. In each tick, `pushed_per_tick` items are added and the gateway receives `received_per_tick` items.
-    /// Returns the delay of each report, in seconds.
+    /// Simulates a link with a backlog of `backlog` items. In each tick, `pushed_per_tick` items are added and the
+    /// gateway receives `received_per_tick` items. Returns the delay of each report, in seconds.
     fn reported_lags_s(backlog: usize, pushed_per_tick: usize, received_per_tick: u64) -> Vec<u64> {
         let mut ring = Ring::default();
         let mut detector = LagDetector::default();
@@ -54,7 +56,10 @@ mod tests {
         let push = |ring: &mut Ring, count| {
             for _ in 0..count {
                 let body = Bytes::from_static(b"text");
-                ring.push(Outgoing { bucket: Bucket::default(), kind: Kind::RecvOut, body, keep: Keep::UntilReceived }, Completion::Ignore);
+                ring.push(
+                    Outgoing { bucket: Bucket::default(), kind: Kind::RecvOut, body, keep: Keep::UntilReceived },
+                    Completion::Ignore,
+                );
             }
         };
         push(&mut ring, backlog);

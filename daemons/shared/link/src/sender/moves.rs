@@ -1,7 +1,8 @@
-//! Updates of the routes when the node table changes: new owners of buckets, and the steps of a move (`docs/links-and-moves.md` §8).
+//! Updates of the routes when the node table changes: new owners of buckets, and the steps of a move
+//! (`docs/links-and-moves.md` §8).
 //!
-//! An owner that leaves the table will not return: its slot was removed, or its node is down. Its unfinished items go to the next owners, before
-//! newer ones.
+//! An owner that leaves the table will not return: its slot was removed, or its node is down. Its unfinished items go
+//! to the next owners, before newer ones.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,7 +13,8 @@ use super::{Routing, Shared};
 use crate::ring::{Completion, Keep, Outgoing};
 
 impl Shared {
-    /// Applies the owners of the current table. Also connects to processes that do not own buckets yet, because they need their preamble first.
+    /// Applies the owners of the current table. Also connects to processes that do not own buckets yet, because they
+    /// need their preamble first.
     pub(super) fn apply_table(self: &Arc<Self>) -> Arc<Table> {
         let table = self.table.get();
         let target = self.config.target;
@@ -69,7 +71,8 @@ impl Shared {
     }
 }
 
-/// Applies new tables and acknowledges their epochs. During a move, the acknowledgement waits until no items of the moving buckets are in flight.
+/// Applies new tables and acknowledges their epochs. During a move, the acknowledgement waits until no items of the
+/// moving buckets are in flight.
 pub(super) async fn follow_table(shared: Arc<Shared>) {
     let mut watch = shared.table.clone();
     let epoch_acker = shared.table.epoch_acker();

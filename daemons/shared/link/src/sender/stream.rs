@@ -28,8 +28,8 @@ const REDIAL_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of items in one batch of a preamble.
 const PREAMBLE_BATCH_ITEMS: usize = 1024;
 
-/// Minimum interval between a batch and the next one that has only RECVACKs, so that the receiver does not wake up for each.
-/// It is far shorter than the time after which a message without a RECVACK is sent again.
+/// Minimum interval between a batch and the next one that has only RECVACKs, so that the receiver does not wake up for
+/// each. It is far shorter than the time after which a message without a RECVACK is sent again.
 const RECVACK_DELAY: Duration = Duration::from_millis(50);
 
 /// Keeps the connection to one receiver while the set of links exists.
@@ -46,7 +46,8 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
             () = shared.stop.cancelled() => return,
         };
         if let Err(err) = result {
-            tracing::debug!(receiver = %shared.receiver_name(&link), place = %link.addr, incarnation = row.incarnation, %err, "link stream ended");
+            tracing::debug!(receiver = %shared.receiver_name(&link), place = %link.addr, incarnation = row.incarnation,
+                %err, "link stream ended");
         }
         tokio::select! {
             _ = table.changed() => {}
@@ -76,7 +77,12 @@ pub(super) struct LastReceiver {
 }
 
 /// Runs one stream, from the connection attempt to its end.
-async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, lag_detector: &mut LagDetector) -> Result<(), StreamError> {
+async fn run_stream(
+    shared: &Arc<Shared>,
+    link: &Link,
+    row: &Row,
+    lag_detector: &mut LagDetector,
+) -> Result<(), StreamError> {
     let name = shared.receiver_name(link);
     let hello = pb::Hello {
         sender: shared.config.instance.to_string(),
@@ -129,7 +135,8 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, lag_detector: 
             // Cancel safe: all futures keep their state elsewhere.
             () = link.wake.notified() => {}
             () = tokio::time::sleep_until(delay_until), if is_delayed => {}
-            new_table = table.changed() => if new_table.row(shared.config.target, link.addr).is_none_or(|r| r.incarnation != row.incarnation) {
+            new_table = table.changed() =>
+                if new_table.row(shared.config.target, link.addr).is_none_or(|r| r.incarnation != row.incarnation) {
                 return Err(StreamError::Replaced);
             },
             message = reader.message() => match message?.ok_or(StreamError::Closed)?.message {
@@ -138,7 +145,11 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, lag_detector: 
                 Some(pb::down::Message::Welcome(_)) | None => {}
             },
             _ = tick.tick() => {
-                let stall = if link.addr.is_local() { stall_detector.stalled_for(link) } else { lag_detector.tick(&link.ring.lock()) };
+                let stall = if link.addr.is_local() {
+                    stall_detector.stalled_for(link)
+                } else {
+                    lag_detector.tick(&link.ring.lock())
+                };
                 if let Some(stalled_for) = stall.filter(|_| stall_report.as_ref().is_none_or(JoinHandle::is_finished)) {
                     stall_report = Some(spawn_stall_report(shared, link, row.incarnation, stalled_for));
                 }
@@ -147,8 +158,9 @@ async fn run_stream(shared: &Arc<Shared>, link: &Link, row: &Row, lag_detector: 
     }
 }
 
-/// Reports a local process that makes no progress, or a slow network to another node. Stalls of remote processes are left to their own supervisor.
-/// The report is sent by a separate task, so that a daemon that does not answer cannot block the link.
+/// Reports a local process that makes no progress, or a slow network to another node. Stalls of remote processes are
+/// left to their own supervisor. The report is sent by a separate task, so that a daemon that does not answer cannot
+/// block the link.
 fn spawn_stall_report(shared: &Shared, link: &Link, incarnation: Incarnation, stalled_for: Duration) -> JoinHandle<()> {
     let table = shared.table.clone();
     let name = shared.receiver_name(link);
@@ -179,15 +191,20 @@ fn on_report(shared: &Shared, link: &Link, report: pb::Report) {
 /// COMPAT: removes items that a receiver of an earlier release does not support. The channel of a waiter is dropped.
 fn drop_unsupported(shared: &Shared, link: &Link, supported: Kinds) {
     let removed = link.ring.lock().remove_unsupported(supported);
-    shared.notify_lost(link.with_addr(removed).filter(|(.., completion)| !matches!(completion, Completion::Waiter(_))).collect());
+    shared.notify_lost(
+        link.with_addr(removed).filter(|(.., completion)| !matches!(completion, Completion::Waiter(_))).collect(),
+    );
 }
 
-/// Stores an item that has crashed the receiver, then informs its owner. This runs as a separate task, so that a slow disk cannot block the link.
-/// If this process ends before that, the item's original sender does not learn of the refusal and sends it again.
+/// Stores an item that has crashed the receiver, then informs its owner. This runs as a separate task, so that a slow
+/// disk cannot block the link. If this process ends before that, the item's original sender does not learn of the
+/// refusal and sends it again.
 fn spawn_quarantine(shared: &Arc<Shared>, link: &Link, item: PoisonedEntry) {
-    tracing::error!(receiver = %shared.receiver_name(link), place = %link.addr, kind = ?item.kind, "item refused: it crashes its receiver");
+    tracing::error!(receiver = %shared.receiver_name(link), place = %link.addr, kind = ?item.kind,
+        "item refused: it crashes its receiver");
     let token = if let Completion::Token(token) = item.completion { token } else { 0 };
-    let poisoned_item = PoisonedItem { slot: link.addr.slot(), kind: item.kind, bucket: item.bucket, body: item.body, token };
+    let poisoned_item =
+        PoisonedItem { slot: link.addr.slot(), kind: item.kind, bucket: item.bucket, body: item.body, token };
     let hooks = shared.hooks.clone();
     shared.tasks.spawn(async move {
         let poisoned_item = match &hooks.quarantine {
@@ -200,7 +217,12 @@ fn spawn_quarantine(shared: &Arc<Shared>, link: &Link, item: PoisonedEntry) {
     });
 }
 
-async fn send_preamble(shared: &Shared, link: &Link, supported: Kinds, tx: &mpsc::Sender<pb::Up>) -> Result<(), StreamError> {
+async fn send_preamble(
+    shared: &Shared,
+    link: &Link,
+    supported: Kinds,
+    tx: &mpsc::Sender<pb::Up>,
+) -> Result<(), StreamError> {
     let Some(preamble) = &shared.hooks.preamble else { return Ok(()) };
     let mut items = preamble.items(link.addr);
     items.retain(|(kind, ..)| supported.contains(*kind));
@@ -210,7 +232,8 @@ async fn send_preamble(shared: &Shared, link: &Link, supported: Kinds, tx: &mpsc
             put_item(&mut items, *kind as u8, 0, *bucket, body);
         }
         let count = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
-        send(tx, pb::up::Message::Batch(pb::Batch { first: 0, count, items: items.freeze(), ask: false, clock_ms: 0 })).await?;
+        send(tx, pb::up::Message::Batch(pb::Batch { first: 0, count, items: items.freeze(), ask: false, clock_ms: 0 }))
+            .await?;
     }
     Ok(())
 }

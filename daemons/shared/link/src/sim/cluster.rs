@@ -1,4 +1,5 @@
-//! Model of the cluster daemons. They choose the serving node, tell the other nodes about it, and drop the sessions of unreachable nodes.
+//! Model of the cluster daemons. They choose the serving node, tell the other nodes about it, and drop the sessions of
+//! unreachable nodes.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +77,12 @@ pub(super) struct ControlGroup {
 impl Default for ControlGroup {
     fn default() -> Self {
         Self {
-            cluster_state: ClusterState { version: 1, serving_node: 1, serving_term: 1, session_losses: BTreeMap::new() },
+            cluster_state: ClusterState {
+                version: 1,
+                serving_node: 1,
+                serving_term: 1,
+                session_losses: BTreeMap::new(),
+            },
             silent: BTreeMap::new(),
         }
     }
@@ -117,7 +123,8 @@ impl Simulator {
 
     fn broadcast_status(&mut self, id: u16) {
         let Some(node) = self.nodes.get(&id) else { return };
-        let report = StatusReport { table: node.table(id), active_term: node.active_term, session_losses: node.session_losses };
+        let report =
+            StatusReport { table: node.table(id), active_term: node.active_term, session_losses: node.session_losses };
         let cluster_state = node.cluster_state.clone();
         let applied_entries = node.applied_entries;
         for other in self.other_nodes(id) {
@@ -187,14 +194,21 @@ impl Simulator {
         self.schedule(serving_node, 100, move |sim| sim.apply_cluster_state(serving_node, cluster_state));
     }
 
-    /// Applies the agreed state at a node. Its workers run only if it is the serving node, and its gateway restarts if its sessions were dropped.
+    /// Applies the agreed state at a node. Its workers run only if it is the serving node, and its gateway restarts if
+    /// its sessions were dropped.
     fn apply_cluster_state(&mut self, id: u16, cluster_state: ClusterState) {
         let skip_restart = self.disabled == Some(Protection::GatewayRestart);
         let incarnation = self.next_id();
-        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.cluster_state.version < cluster_state.version) else { return };
-        let start_process =
-            |node: &mut Node, daemon| drop(node.processes.insert(daemon, Process::new(Pid { node: id, daemon, incarnation })));
-        if !node.processes.contains_key(&Daemon::Gateway) || (node.session_losses != cluster_state.session_losses(id) && !skip_restart) {
+        let Some(node) = self.nodes.get_mut(&id).filter(|node| node.cluster_state.version < cluster_state.version)
+        else {
+            return;
+        };
+        let start_process = |node: &mut Node, daemon| {
+            drop(node.processes.insert(daemon, Process::new(Pid { node: id, daemon, incarnation })))
+        };
+        if !node.processes.contains_key(&Daemon::Gateway)
+            || (node.session_losses != cluster_state.session_losses(id) && !skip_restart)
+        {
             start_process(node, Daemon::Gateway);
         }
         node.session_losses = cluster_state.session_losses(id);
@@ -210,8 +224,8 @@ impl Simulator {
         self.broadcast_status(id);
     }
 
-    /// Publishes a table to the processes of a node. On the serving node it lists every node whose sessions were not dropped.
-    /// On other nodes it lists the serving node.
+    /// Publishes a table to the processes of a node. On the serving node it lists every node whose sessions were not
+    /// dropped. On other nodes it lists the serving node.
     fn publish(&mut self, id: u16) {
         let Some(node) = self.nodes.get_mut(&id) else { return };
         let ClusterState { serving_node, serving_term, .. } = node.cluster_state;
@@ -219,7 +233,8 @@ impl Simulator {
             true => report.session_losses == node.cluster_state.session_losses(other),
             false => other == serving_node && report.active_term == Some(serving_term),
         };
-        let pools = WORKERS.map(|daemon| cluster::Homes { daemon: daemon.to_string(), nodes: vec![serving_node.into()] });
+        let pools =
+            WORKERS.map(|daemon| cluster::Homes { daemon: daemon.to_string(), nodes: vec![serving_node.into()] });
         let table = cluster::ClusterTable {
             epoch: serving_term + 1,
             pools: pools.into(),
@@ -247,7 +262,8 @@ impl Simulator {
     pub(super) fn has_majority(&self, id: u16) -> bool {
         let is_up = |id: &u16| self.nodes.get(id).is_some_and(|node| node.running && node.hangs_until <= self.now);
         is_up(&id)
-            && self.other_nodes(id).iter().filter(|other| is_up(other) && !self.is_cut(id, **other)).count() + 1 > self.nodes.len() / 2
+            && self.other_nodes(id).iter().filter(|other| is_up(other) && !self.is_cut(id, **other)).count() + 1
+                > self.nodes.len() / 2
     }
 
     pub(super) fn other_nodes(&self, id: u16) -> Vec<u16> {
@@ -257,9 +273,15 @@ impl Simulator {
     /// Checks that all nodes agree, and that no client waits.
     pub(super) fn check_converged(&self) -> Result<(), Violation> {
         let version = self.control.cluster_state.version;
-        let lagging: Vec<u16> = self.nodes.iter().filter(|(_, node)| node.cluster_state.version < version).map(|(id, _)| *id).collect();
-        let waiting: usize = self.nodes.values().flat_map(|node| node.processes.values()).map(Process::waiting_count).sum();
-        if lagging.is_empty() && waiting == 0 { Ok(()) } else { Err(Violation::Stuck(format!("late: {lagging:?}, {waiting} items wait"))) }
+        let lagging: Vec<u16> =
+            self.nodes.iter().filter(|(_, node)| node.cluster_state.version < version).map(|(id, _)| *id).collect();
+        let waiting: usize =
+            self.nodes.values().flat_map(|node| node.processes.values()).map(Process::waiting_count).sum();
+        if lagging.is_empty() && waiting == 0 {
+            Ok(())
+        } else {
+            Err(Violation::Stuck(format!("late: {lagging:?}, {waiting} items wait")))
+        }
     }
 }
 
@@ -274,7 +296,8 @@ impl Node {
             link_socket: "link".to_owned(),
             ..pb::Instance::default()
         };
-        let pool = |daemon: Daemon| pb::PoolSlots { daemon: daemon.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
+        let pool =
+            |daemon: Daemon| pb::PoolSlots { daemon: daemon.to_string(), slots: vec![0], ..pb::PoolSlots::default() };
         pb::Table {
             epoch: 1,
             node_id: id.into(),

@@ -30,12 +30,20 @@ impl Log {
         self.messages.contains_key(&id)
     }
 
-    /// Returns the messages of a bucket in the first `applied_entries` entries that may not have reached their receivers.
+    /// Returns the messages of a bucket in the first `applied_entries` entries that may not have reached their
+    /// receivers.
     pub(super) fn journal(&self, bucket: Bucket, applied_entries: usize) -> Vec<(usize, u64)> {
-        let bucket_entries =
-            || self.entries.iter().take(applied_entries).enumerate().filter(move |(_, (entry_bucket, _))| *entry_bucket == bucket);
+        let bucket_entries = || {
+            self.entries
+                .iter()
+                .take(applied_entries)
+                .enumerate()
+                .filter(move |(_, (entry_bucket, _))| *entry_bucket == bucket)
+        };
         let cursor = bucket_entries()
-            .filter_map(|(_, (_, log_write))| if let LogWrite::Cursor(cursor) = log_write { Some(*cursor) } else { None })
+            .filter_map(
+                |(_, (_, log_write))| if let LogWrite::Cursor(cursor) = log_write { Some(*cursor) } else { None },
+            )
             .max();
         let message = |(index, (_, log_write)): (usize, &(Bucket, LogWrite))| {
             if let LogWrite::Append { id, .. } = log_write { Some((index, *id)) } else { None }
@@ -58,12 +66,14 @@ impl Log {
 }
 
 impl Simulator {
-    /// Writes an entry. If the node is not the leader or has no majority, there is no response, and the channel worker retries.
+    /// Writes an entry. If the node is not the leader or has no majority, there is no response, and the channel worker
+    /// retries.
     pub(super) fn write_log(&mut self, pid: Pid, write_id: u64, bucket: Bucket, log_write: LogWrite) {
         if self.control.serving_node() != pid.node || !self.has_majority(pid.node) || self.process(pid).is_none() {
             return;
         }
-        let existing = if let LogWrite::Append { id, .. } = log_write { self.log.messages.get(&id).copied() } else { None };
+        let existing =
+            if let LogWrite::Append { id, .. } = log_write { self.log.messages.get(&id).copied() } else { None };
         let index = existing.unwrap_or(self.log.entries.len());
         if existing.is_none() {
             self.log.entries.push((bucket, log_write));
@@ -76,7 +86,8 @@ impl Simulator {
             self.send(pid.node, node, Box::new(move |sim| sim.replicate_to(node, required_entries)));
         }
         if let Some(node) = self.nodes.get_mut(&pid.node) {
-            node.pending_responses.push((required_entries, Box::new(move |sim: &mut Self| sim.on_written(pid, write_id, index))));
+            node.pending_responses
+                .push((required_entries, Box::new(move |sim: &mut Self| sim.on_written(pid, write_id, index))));
         }
         self.replicate_to(pid.node, required_entries);
     }
@@ -91,8 +102,9 @@ impl Simulator {
         }
         node.applied_entries = node.applied_entries.max(entries);
         let applied_entries = node.applied_entries;
-        let (due, later): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut node.pending_responses).into_iter().partition(|(required_entries, _)| *required_entries <= applied_entries);
+        let (due, later): (Vec<_>, Vec<_>) = std::mem::take(&mut node.pending_responses)
+            .into_iter()
+            .partition(|(required_entries, _)| *required_entries <= applied_entries);
         node.pending_responses = later;
         due.into_iter().for_each(|(_, respond): (usize, Action)| respond(self));
     }

@@ -147,14 +147,21 @@ impl Io {
         }
     }
 
-    /// Sends an item to the gateway of a connection. Returns the token if the gateway is already gone, so that the caller settles it at once.
+    /// Sends an item to the gateway of a connection. Returns the token if the gateway is already gone, so that the
+    /// caller settles it at once.
     pub(super) fn send_to_gateway(&mut self, kind: Kind, body: ItemBody, token: u64) -> Option<u64> {
         let addr = body.conn.gateway_addr(self.table.cluster_node_id());
         let item = Outgoing { bucket: Bucket::default(), kind, body: body.encode(), keep: Keep::UntilReceived };
         if !self.table.is_expected(Daemon::Gateway, addr) {
             return Some(token);
         }
-        self.links.get_mut(&Daemon::Gateway)?.senders.entry(addr).or_default().ring.push(item, Completion::Token(token));
+        self.links
+            .get_mut(&Daemon::Gateway)?
+            .senders
+            .entry(addr)
+            .or_default()
+            .ring
+            .push(item, Completion::Token(token));
         None
     }
 
@@ -184,7 +191,13 @@ impl Io {
                 links.senders.entry(addr).or_default();
             }
             for (_, sender) in links.senders.iter_mut().filter(|(addr, _)| !table.is_expected_active(*target, **addr)) {
-                lost.extend(links.routes.reclaim_from(&mut sender.ring).into_iter().filter_map(|(_, completion)| token(&completion)));
+                lost.extend(
+                    links
+                        .routes
+                        .reclaim_from(&mut sender.ring)
+                        .into_iter()
+                        .filter_map(|(_, completion)| token(&completion)),
+                );
             }
             for (owner, (item, completion, is_replay)) in links.routes.apply_table(table, *target) {
                 if let Some(sender) = links.senders.get_mut(&owner) {
@@ -242,7 +255,8 @@ impl Process {
     fn preamble(&self) -> Option<Bytes> {
         let Role::Gateway(gateway) = &self.role else { return None };
         let mut out = BytesMut::new();
-        let mut put = |kind: Kind, body: ItemBody| put_item(&mut out, kind as u8, 0, body.user_bucket(), &body.encode());
+        let mut put =
+            |kind: Kind, body: ItemBody| put_item(&mut out, kind as u8, 0, body.user_bucket(), &body.encode());
         put(Kind::SnapshotBegin, ItemBody::default());
         gateway.sessions().for_each(|body| put(Kind::SessionUp, body));
         put(Kind::SnapshotEnd, ItemBody::default());
@@ -265,8 +279,9 @@ impl Simulator {
         if pid.daemon != Daemon::Gateway {
             // Remove senders that are not in the table, as the `LinkServer` of a worker does.
             let Io { table, receivers, .. } = &mut process.io;
-            let removed =
-                receivers.extract_if(.., |(addr, daemon, incarnation), _| !is_current_sender(table, *addr, *daemon, *incarnation));
+            let removed = receivers.extract_if(.., |(addr, daemon, incarnation), _| {
+                !is_current_sender(table, *addr, *daemon, *incarnation)
+            });
             gone.extend(removed.map(|(_, receiver)| (receiver.from, receiver.stream)));
         }
         process.role.apply_table(&mut process.io);
@@ -284,7 +299,9 @@ impl Simulator {
         for (target, links) in &process.io.links {
             for (addr, sender) in &links.senders {
                 let row = process.io.table.row(*target, *addr).filter(|row: &&Row| row.is_dialable());
-                if let Some(row) = row.filter(|row| sender.stream == 0 || sender.receiver_incarnation != row.incarnation) {
+                if let Some(row) =
+                    row.filter(|row| sender.stream == 0 || sender.receiver_incarnation != row.incarnation)
+                {
                     let node = if addr.is_local() { pid.node } else { addr.node().0 };
                     missing.push((*addr, Pid { node, daemon: *target, incarnation: row.incarnation }));
                 }
@@ -317,9 +334,13 @@ impl Simulator {
         }
         let stream = self.next_id();
         let Some(process) = self.process(pid) else { return false };
-        let Some(sender) = process.io.links.get_mut(&to.daemon).and_then(|links| links.senders.get_mut(&addr)) else { return false };
-        let (restart, first) =
-            (if sender.receiver_incarnation == to.incarnation { Restart::NotRestarted } else { Restart::Blameless }, sender.ring.first());
+        let Some(sender) = process.io.links.get_mut(&to.daemon).and_then(|links| links.senders.get_mut(&addr)) else {
+            return false;
+        };
+        let (restart, first) = (
+            if sender.receiver_incarnation == to.incarnation { Restart::NotRestarted } else { Restart::Blameless },
+            sender.ring.first(),
+        );
         (sender.receiver_incarnation, sender.stream) = (to.incarnation, stream);
         let Some(receiver) = self.process(to) else { return false };
         let is_first_stream = !receiver.io.receivers.contains_key(&self_peer);
@@ -344,7 +365,9 @@ impl Simulator {
             self.send_to_process(
                 pid,
                 to,
-                Box::new(move |sim| sim.on_batch(to, self_peer, stream, Batch { first: 0, count: 0, items, wants_report: false })),
+                Box::new(move |sim| {
+                    sim.on_batch(to, self_peer, stream, Batch { first: 0, count: 0, items, wants_report: false })
+                }),
             );
         }
         true
@@ -385,11 +408,17 @@ impl Simulator {
             for (addr, sender) in links.senders.iter_mut().filter(|(_, sender)| sender.stream > 0) {
                 let node = if addr.is_local() { pid.node } else { addr.node().0 };
                 while let Some(batch) = sender.ring.next_batch() {
-                    batches.push((Pid { node, daemon: *target, incarnation: sender.receiver_incarnation }, sender.stream, batch));
+                    batches.push((
+                        Pid { node, daemon: *target, incarnation: sender.receiver_incarnation },
+                        sender.stream,
+                        batch,
+                    ));
                 }
             }
         }
-        for receiver in process.io.receivers.values_mut().filter(|receiver| receiver.inbox.report_urgency() != ReportUrgency::Idle) {
+        for receiver in
+            process.io.receivers.values_mut().filter(|receiver| receiver.inbox.report_urgency() != ReportUrgency::Idle)
+        {
             reports.extend(receiver.inbox.take_report().map(|report| (receiver.from, receiver.stream, report)));
         }
         let effects = std::mem::take(&mut process.io.effects);
@@ -406,7 +435,9 @@ impl Simulator {
 
     fn on_batch(&mut self, pid: Pid, from: Peer, stream: u64, batch: Batch) {
         let Some(process) = self.process(pid) else { return };
-        let Some(receiver) = process.io.receivers.get_mut(&from).filter(|receiver| receiver.stream == stream) else { return };
+        let Some(receiver) = process.io.receivers.get_mut(&from).filter(|receiver| receiver.stream == stream) else {
+            return;
+        };
         receiver.has_preamble |= batch.first == 0;
         let items = receiver.inbox.on_batch(batch.first, &batch.items, batch.wants_report).expect("own bytes");
         let mut received = Vec::new();
@@ -429,7 +460,9 @@ impl Simulator {
             let process_items = move |sim: &mut Self| {
                 let disabled = sim.disabled;
                 let Some(process) = sim.process(pid) else { return };
-                received.into_iter().for_each(|(kind, body)| process.role.on_gateway_item(&mut process.io, from.0, kind, body, disabled));
+                received.into_iter().for_each(|(kind, body)| {
+                    process.role.on_gateway_item(&mut process.io, from.0, kind, body, disabled)
+                });
                 sim.flush(pid);
             };
             self.deliver_local(pid, pid, Box::new(process_items));
@@ -439,8 +472,12 @@ impl Simulator {
 
     fn on_report(&mut self, pid: Pid, target: Daemon, addr: ProcessAddr, stream: u64, report: &Report) {
         let Some(process) = self.process(pid) else { return };
-        let sender =
-            process.io.links.get_mut(&target).and_then(|links| links.senders.get_mut(&addr)).filter(|sender| sender.stream == stream);
+        let sender = process
+            .io
+            .links
+            .get_mut(&target)
+            .and_then(|links| links.senders.get_mut(&addr))
+            .filter(|sender| sender.stream == stream);
         let Some(sender) = sender else { return };
         let mut done = Vec::new();
         sender.ring.on_report(report, &mut done);

@@ -1,4 +1,5 @@
-//! Minimal models of gateways, user workers and channel workers. They do only what is needed to check the delivery guarantees.
+//! Minimal models of gateways, user workers and channel workers. They do only what is needed to check the delivery
+//! guarantees.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -57,16 +58,32 @@ impl Role {
     }
 
     /// Handles an item at a worker.
-    pub(super) fn on_item(&mut self, io: &mut Io, (addr, _, incarnation): Peer, token: u64, kind: Kind, body: ItemBody) {
+    pub(super) fn on_item(
+        &mut self,
+        io: &mut Io,
+        (addr, _, incarnation): Peer,
+        token: u64,
+        kind: Kind,
+        body: ItemBody,
+    ) {
         match self {
             Self::Gateway(_) => {}
-            Self::UserWorker(user) => user.on_item(io, &UserItem { from: GatewayIncarnation { addr, incarnation }, token, kind, body }),
+            Self::UserWorker(user) => {
+                user.on_item(io, &UserItem { from: GatewayIncarnation { addr, incarnation }, token, kind, body })
+            }
             Self::ChannelWorker(channel) => channel.on_item(io, token, body),
         }
     }
 
     /// Handles an item at a gateway.
-    pub(super) fn on_gateway_item(&mut self, io: &mut Io, from: ProcessAddr, kind: Kind, body: ItemBody, disabled: Option<Protection>) {
+    pub(super) fn on_gateway_item(
+        &mut self,
+        io: &mut Io,
+        from: ProcessAddr,
+        kind: Kind,
+        body: ItemBody,
+        disabled: Option<Protection>,
+    ) {
         if let Self::Gateway(gateway) = self {
             gateway.on_gateway_item(io, from, kind, body, disabled);
         }
@@ -94,7 +111,14 @@ impl Gateway {
         self.clients.values().map(|client| client.session).filter(|body| body.key > 0)
     }
 
-    fn on_gateway_item(&mut self, io: &mut Io, from: ProcessAddr, kind: Kind, body: ItemBody, disabled: Option<Protection>) {
+    fn on_gateway_item(
+        &mut self,
+        io: &mut Io,
+        from: ProcessAddr,
+        kind: Kind,
+        body: ItemBody,
+        disabled: Option<Protection>,
+    ) {
         let Some(client) = self.clients.get_mut(&body.conn) else { return };
         if kind == Kind::Sendack {
             if let Some(ticket) = client.in_flight.remove(&body.id) {
@@ -163,12 +187,18 @@ impl UserWorker {
             }
             Kind::Closed => {
                 self.sessions.remove(&body.conn);
-                let parked = self.parked.iter().position(|item| item.body.conn == body.conn).and_then(|index| self.parked.remove(index));
+                let parked = self
+                    .parked
+                    .iter()
+                    .position(|item| item.body.conn == body.conn)
+                    .and_then(|index| self.parked.remove(index));
                 parked.into_iter().for_each(|item| io.settle(item.token));
                 io.settle(token);
             }
             Kind::Connect if self.sessions.contains_key(&body.conn) => io.settle(token),
-            Kind::Connect if !self.gateways.is_complete() => self.parked.push_back(UserItem { from, token, kind, body }),
+            Kind::Connect if !self.gateways.is_complete() => {
+                self.parked.push_back(UserItem { from, token, kind, body })
+            }
             Kind::Connect => {
                 // No other worker can choose the same key.
                 let body = ItemBody { key: token << 20 | u64::from(io.table.node_id.0), ..body };
@@ -179,9 +209,12 @@ impl UserWorker {
                 Some((_, session)) if session.key == body.key => {
                     io.send_to_owner(CHANNEL, body.channel_bucket(), Kind::ChannelSend, body, token);
                 }
-                None if !self.gateways.has_snapshot(from.addr) => self.parked.push_back(UserItem { from, token, kind, body }),
+                None if !self.gateways.has_snapshot(from.addr) => {
+                    self.parked.push_back(UserItem { from, token, kind, body })
+                }
                 session => {
-                    io.effects.push(Effect::Refused(body.conn, if session.is_some() { "other keys" } else { "not known" }));
+                    io.effects
+                        .push(Effect::Refused(body.conn, if session.is_some() { "other keys" } else { "not known" }));
                     io.settle(token);
                 }
             },
@@ -209,7 +242,8 @@ struct BucketState {
     /// Entries that have not reached their receivers.
     undelivered: BTreeMap<usize, u64>,
     fan_out_scheduled: bool,
-    /// All messages before the log entry `cursor` have been delivered. `saved_cursor` is the last value of `cursor` that was written to the log.
+    /// All messages before the log entry `cursor` have been delivered. `saved_cursor` is the last value of `cursor`
+    /// that was written to the log.
     cursor: usize,
     saved_cursor: usize,
 }
@@ -266,7 +300,8 @@ impl ChannelWorker {
         self.advance(io, bucket);
     }
 
-    /// Handles the response to a write. `journal` has the messages of the bucket after its cursor, in the replica of this node.
+    /// Handles the response to a write. `journal` has the messages of the bucket after its cursor, in the replica of
+    /// this node.
     fn on_written(&mut self, io: &mut Io, write_id: u64, index: usize, journal: Vec<(usize, u64)>) {
         let Some((bucket, log_write)) = self.writes.remove(&write_id) else { return };
         let Some(state) = self.buckets.get_mut(&bucket) else { return };
@@ -298,11 +333,13 @@ impl Simulator {
             Effect::Acked(id) => drop(self.acked.insert(id)),
             Effect::Delivered(id) => drop(self.delivered.insert(id)),
             Effect::FanOut(bucket) => {
-                let delay = if self.rng.chance(20) { self.rng.in_range(20..90) * MS } else { self.rng.in_range(200..4_000) };
+                let delay =
+                    if self.rng.chance(20) { self.rng.in_range(20..90) * MS } else { self.rng.in_range(200..4_000) };
                 self.schedule(pid.node, delay, move |sim| sim.fan_out(pid, bucket));
             }
             Effect::Refused(conn, reason) => {
-                // A refusal is an error only if it comes from the current serving node and the client is still connected.
+                // A refusal is an error only if it comes from the current serving node and the client is still
+                // connected.
                 let is_connected = |gateway: &mut Gateway| gateway.clients.contains_key(&conn);
                 if self.control.serving_node() == pid.node && self.gateway(conn.node().0).is_some_and(is_connected) {
                     self.record_violation(Violation::CannotSend(format!("{conn}: {reason}")));
@@ -313,7 +350,11 @@ impl Simulator {
 
     pub(super) fn gateway(&mut self, node: u16) -> Option<&mut Gateway> {
         let node = self.nodes.get_mut(&node).filter(|node| node.running)?;
-        if let Role::Gateway(gateway) = &mut node.processes.get_mut(&Daemon::Gateway)?.role { Some(gateway) } else { None }
+        if let Role::Gateway(gateway) = &mut node.processes.get_mut(&Daemon::Gateway)?.role {
+            Some(gateway)
+        } else {
+            None
+        }
     }
 
     fn with_channel_worker(&mut self, pid: Pid, action: impl FnOnce(&mut ChannelWorker, &mut Io)) {
@@ -325,7 +366,8 @@ impl Simulator {
         }
     }
 
-    /// Sends messages to the clients of all gateways. It waits for gateways that cannot be reached, until their sessions are dropped.
+    /// Sends messages to the clients of all gateways. It waits for gateways that cannot be reached, until their
+    /// sessions are dropped.
     fn fan_out(&mut self, pid: Pid, bucket: Bucket) {
         let Some(gateways) = self.process(pid).map(|process| process.gateways()) else { return };
         if gateways.keys().any(|node| self.is_cut(pid.node, *node)) {
@@ -356,14 +398,16 @@ impl Simulator {
         let applied_entries = self.nodes.get(&pid.node).map_or(0, |node| node.applied_entries);
         let Some(Role::ChannelWorker(channel)) = self.process(pid).map(|process| &process.role) else { return };
         let Some((bucket, log_write)) = channel.writes.get(&write_id).copied() else { return };
-        let journal = if log_write == LogWrite::TakeOver { self.log.journal(bucket, applied_entries) } else { Vec::new() };
+        let journal =
+            if log_write == LogWrite::TakeOver { self.log.journal(bucket, applied_entries) } else { Vec::new() };
         self.with_channel_worker(pid, |channel, io| channel.on_written(io, write_id, index, journal));
     }
 
     /// Clients of a node connect, disconnect and send.
     pub(super) fn run_clients(&mut self, node: u16) {
         let random = self.rng.next_u64() % 100;
-        let pid = self.nodes.get(&node).and_then(|node| node.processes.get(&Daemon::Gateway)).map(|process| process.pid);
+        let pid =
+            self.nodes.get(&node).and_then(|node| node.processes.get(&Daemon::Gateway)).map(|process| process.pid);
         if let Some(pid) = pid.filter(|_| self.now < LOAD_DURATION) {
             match random {
                 0..8 => self.login(pid),
@@ -409,7 +453,12 @@ impl Simulator {
         let Role::Gateway(gateway) = &mut process.role else { return };
         let is_idle = |client: &&Client| client.session.key > 0 && client.in_flight.is_empty();
         let count = gateway.clients.values().filter(is_idle).count().max(1);
-        let body = gateway.clients.values().filter(is_idle).nth(usize::try_from(random).unwrap_or(0) % count).map(|client| client.session);
+        let body = gateway
+            .clients
+            .values()
+            .filter(is_idle)
+            .nth(usize::try_from(random).unwrap_or(0) % count)
+            .map(|client| client.session);
         if let Some(body) = body {
             gateway.clients.remove(&body.conn);
             process.io.send_to_owner(USER, body.user_bucket(), Kind::Closed, body, 0);
@@ -423,7 +472,9 @@ impl Simulator {
         let Role::Gateway(gateway) = &mut process.role else { return };
         let can_send = |client: &&mut Client| client.session.key > 0 && client.in_flight.len() < 48;
         let candidates = gateway.clients.values_mut().filter(can_send).count().max(1);
-        let Some(client) = gateway.clients.values_mut().filter(can_send).nth(usize::try_from(random).unwrap_or(0) % candidates) else {
+        let Some(client) =
+            gateway.clients.values_mut().filter(can_send).nth(usize::try_from(random).unwrap_or(0) % candidates)
+        else {
             return;
         };
         for id in ids {

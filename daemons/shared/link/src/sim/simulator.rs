@@ -198,7 +198,8 @@ impl Simulator {
         self.last_id
     }
 
-    /// Schedules an action on a node. It is dropped if the node stops or restarts first. Node 0: the action always runs.
+    /// Schedules an action on a node. It is dropped if the node stops or restarts first. Node 0: the action always
+    /// runs.
     pub(super) fn schedule(&mut self, node: u16, delay: Time, action: impl FnOnce(&mut Self) + 'static) {
         let incarnation = self.nodes.get(&node).map_or(0, |node| node.incarnation);
         let key = (self.now + delay, self.next_id());
@@ -231,7 +232,8 @@ impl Simulator {
         });
     }
 
-    /// Sends a message between two processes on any nodes, after all earlier ones. The process reads it some time after it has arrived at the node.
+    /// Sends a message between two processes on any nodes, after all earlier ones. The process reads it some time after
+    /// it has arrived at the node.
     pub(super) fn send_to_process(&mut self, from: Pid, to: Pid, action: Action) {
         if from.node == to.node {
             return self.deliver_local(from, to, action);
@@ -267,8 +269,11 @@ impl Simulator {
 
     /// Cuts a node off from `others` for a while. With `both_directions` = false, only its outgoing direction is cut.
     fn partition(&mut self, node: u16, others: &[u16], both_directions: bool, duration: Time) {
-        let directions: Vec<(u16, u16)> =
-            others.iter().flat_map(|other| [Some((node, *other)), both_directions.then_some((*other, node))]).flatten().collect();
+        let directions: Vec<(u16, u16)> = others
+            .iter()
+            .flat_map(|other| [Some((node, *other)), both_directions.then_some((*other, node))])
+            .flatten()
+            .collect();
         for direction in &directions {
             self.paths.entry(*direction).or_default().is_cut = true;
         }
@@ -280,7 +285,9 @@ impl Simulator {
         });
         self.schedule(0, duration, move |sim| {
             others.iter().for_each(|other| {
-                [(node, *other), (*other, node)].iter().for_each(|direction| sim.paths.entry(*direction).or_default().is_closed = false)
+                [(node, *other), (*other, node)]
+                    .iter()
+                    .for_each(|direction| sim.paths.entry(*direction).or_default().is_closed = false)
             });
             for direction in directions {
                 let path = sim.paths.entry(direction).or_default();
@@ -342,6 +349,10 @@ impl Simulator {
     }
 
     pub(super) fn pids(&self, daemon: Daemon) -> Vec<Pid> {
-        self.nodes.values().filter(|node| node.running).filter_map(|node| Some(node.processes.get(&daemon)?.pid)).collect()
+        self.nodes
+            .values()
+            .filter(|node| node.running)
+            .filter_map(|node| Some(node.processes.get(&daemon)?.pid))
+            .collect()
     }
 }

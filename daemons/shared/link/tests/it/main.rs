@@ -1,5 +1,5 @@
-//! Tests links over real sockets: order, replay after a restart, reconnects, preambles, items that crash the receiver, windows of one item, peers of
-//! an earlier release, and peers on other nodes.
+//! Tests links over real sockets: order, replay after a restart, reconnects, preambles, items that crash the receiver,
+//! windows of one item, peers of an earlier release, and peers on other nodes.
 
 mod nodes;
 mod old_release;
@@ -19,7 +19,9 @@ use tokio_util::task::TaskTracker;
 use wk_link::blackbox::BlackBox;
 use wk_link::ring::Window;
 use wk_link::sender::SenderHandover;
-use wk_link::{Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Peer, PeerEvent, Preamble, Quarantine};
+use wk_link::{
+    Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Peer, PeerEvent, Preamble, Quarantine,
+};
 use wk_proto::node::v1 as pb;
 use wk_rpc::{ServeOptions, Table, TableWatch};
 use wk_types::{Bucket, Daemon, InstanceName, Pool, ProcessAddr};
@@ -102,7 +104,8 @@ impl FakeReceiver {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
             runtime.block_on(async {
                 tokio::select! {
-                    result = wk_rpc::serve(listener, Default::default(), options, std::future::pending()) => result.expect("serves"),
+                    result = wk_rpc::serve(listener, Default::default(), options, std::future::pending()) =>
+                        result.expect("serves"),
                     () = stopped.cancelled() => {}
                 }
             });
@@ -133,7 +136,10 @@ struct FakePreamble;
 
 impl Preamble for FakePreamble {
     fn items(&self, _: ProcessAddr) -> Vec<(Kind, Bucket, Bytes)> {
-        vec![(Kind::SnapshotBegin, bucket(), Bytes::from_static(b"<")), (Kind::SnapshotEnd, bucket(), Bytes::from_static(b">"))]
+        vec![
+            (Kind::SnapshotBegin, bucket(), Bytes::from_static(b"<")),
+            (Kind::SnapshotEnd, bucket(), Bytes::from_static(b">")),
+        ]
     }
 }
 
@@ -192,7 +198,13 @@ impl TestSender {
 
     fn publish(&self, row: &pb::Instance) {
         let pools = vec![pb::PoolSlots { daemon: RECEIVER.to_string(), slots: vec![0], ..Default::default() }];
-        let table = pb::Table { epoch: row.generation, node_id: 1, instances: vec![row.clone()], pools, ..pb::Table::default() };
+        let table = pb::Table {
+            epoch: row.generation,
+            node_id: 1,
+            instances: vec![row.clone()],
+            pools,
+            ..pb::Table::default()
+        };
         self.table.send_replace(Arc::new(table.into()));
     }
 
@@ -314,7 +326,8 @@ async fn recvacks_are_batched() {
         }
     }
     receiver.handler.wait_for_items(52).await;
-    let (batch_count, elapsed_ms) = (receiver.handler.batch_count.load(Ordering::Relaxed) - before, started.elapsed().as_millis());
+    let (batch_count, elapsed_ms) =
+        (receiver.handler.batch_count.load(Ordering::Relaxed) - before, started.elapsed().as_millis());
     // A batch is sent at least every 16 items, and otherwise every 50 ms.
     assert!(u128::from(batch_count) <= 2 + 50 / 16 + elapsed_ms / 50, "{batch_count} in {elapsed_ms} ms");
     assert!(receiver.handler.bodies().into_iter().skip(2).eq(0..50));

@@ -52,13 +52,23 @@ async fn remote_times_are_converted_to_the_local_clock() {
     let dir = tempfile::tempdir().expect("temporary folder");
     let receiver = FakeReceiver::start(dir.path(), 1);
     let mut ring = Ring::default();
-    // Each item was accepted 10 ms before it was sent. The sender's clock jumps back between the two, which must not matter.
+    // Each item was accepted 10 ms before it was sent. The sender's clock jumps back between the two, which must not
+    // matter.
     let batches = [7_000_u64, 900].map(|accepted_ms| {
         let body = Bytes::from([0, 0, accepted_ms].map(u64::to_le_bytes).concat());
-        ring.push(wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived }, Completion::Ignore);
+        ring.push(
+            wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body, keep: Keep::UntilReceived },
+            Completion::Ignore,
+        );
         let Batch { first, count, items, wants_report } = ring.next_batch().expect("an item");
         link::Up {
-            message: Some(link::up::Message::Batch(link::Batch { first, count, items, ask: wants_report, clock_ms: accepted_ms + 10 })),
+            message: Some(link::up::Message::Batch(link::Batch {
+                first,
+                count,
+                items,
+                ask: wants_report,
+                clock_ms: accepted_ms + 10,
+            })),
         }
     });
     let started_ms = monotonic_ms();
@@ -82,7 +92,12 @@ async fn items_of_a_down_node_reach_the_next_owner_first() {
     test_sender.push(1, Keep::UntilSettled);
     test_sender.push(2, Keep::UntilSettled);
     remote.handler.wait_for_items(4).await;
-    let unrouted = wk_link::Outgoing { bucket: bucket(), kind: Kind::Send, body: Bytes::from_static(&[9]), keep: Keep::UntilSettled };
+    let unrouted = wk_link::Outgoing {
+        bucket: bucket(),
+        kind: Kind::Send,
+        body: Bytes::from_static(&[9]),
+        keep: Keep::UntilSettled,
+    };
     test_sender.links.push_to(ProcessAddr::new(NodeId(2), 0), unrouted, 9);
     remote.handler.wait_for_items(5).await;
     assert_eq!(remote.handler.bodies(), [b'<', b'>', 1, 2, 9]);
@@ -212,7 +227,15 @@ async fn hung_node_congests_only_its_own_link() {
     test_sender.table.send_replace(Arc::new(table(1, 2, 0, &[(1, &local), (2, &next)])));
     test_sender.wait_until(|s| *s.done.lock() == [7]).await;
     assert_eq!(test_sender.links.congested_addrs(), []);
-    assert!(next.handler.items.lock().iter().skip(2).map(|(_, item)| item.body.to_vec()).eq((0..=last).map(|n| n.to_le_bytes().to_vec())));
+    assert!(
+        next.handler
+            .items
+            .lock()
+            .iter()
+            .skip(2)
+            .map(|(_, item)| item.body.to_vec())
+            .eq((0..=last).map(|n| n.to_le_bytes().to_vec()))
+    );
 }
 
 #[tokio::test]

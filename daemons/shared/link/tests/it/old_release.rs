@@ -51,7 +51,9 @@ async fn old_receiver_gets_only_supported_kinds() {
     let (socket, kinds) = (dir.path().join("s"), Arc::<Mutex<Vec<Kind>>>::default());
     tokio::spawn(serve(UnixListener::bind(&socket).expect("bind"), Arc::clone(&kinds)));
     let test_sender = TestSender::start(Window::default());
-    let push = |n: u8, kind| test_sender.links.push(bucket(), kind, Bytes::copy_from_slice(&[n]), Keep::UntilSettled, u64::from(n));
+    let push = |n: u8, kind| {
+        test_sender.links.push(bucket(), kind, Bytes::copy_from_slice(&[n]), Keep::UntilSettled, u64::from(n))
+    };
     push(1, Kind::Online);
     push(2, Kind::Send);
     assert!(!test_sender.links.supports(Kind::Send), "it has said nothing yet");

@@ -1,4 +1,5 @@
-//! Typed calls. Each method sends one request and returns its response. Errors and cancel safety are those of [`ClusterDataClient::call`].
+//! Typed calls. Each method sends one request and returns its response. Errors and cancel safety are those of
+//! [`ClusterDataClient::call`].
 
 use std::time::Duration;
 
@@ -29,7 +30,8 @@ macro_rules! call {
     };
 }
 
-/// Calls an operation that changes nothing. If the stream ends before the response, it is retried within the same deadline.
+/// Calls an operation that changes nothing. If the stream ends before the response, it is retried within the same
+/// deadline.
 macro_rules! call_with_retry {
     ($self:ident, $op:ident($request:expr), $timeout:expr) => {{
         let (request, deadline) = ($request, Instant::now() + $timeout);
@@ -60,12 +62,14 @@ impl ClusterDataClient {
     /// [`CallError`], and [`CallError::Mismatch`] when the number of responses differs.
     pub async fn lookup(&self, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, CallError> {
         let count = queries.len();
-        let reply: Result<pb::LookupReply, CallError> = call!(self, Lookup(pb::LookupRequest { queries }), LOOKUP_DEADLINE);
+        let reply: Result<pb::LookupReply, CallError> =
+            call!(self, Lookup(pb::LookupRequest { queries }), LOOKUP_DEADLINE);
         let responses = reply?.answers;
         if responses.len() == count { Ok(responses) } else { Err(CallError::Mismatch) }
     }
 
-    /// Returns messages of one channel by sequence number. If the cluster process dies, the request is retried within the deadline.
+    /// Returns messages of one channel by sequence number. If the cluster process dies, the request is retried within
+    /// the deadline.
     ///
     /// # Errors
     /// [`CallError`].
@@ -73,13 +77,15 @@ impl ClusterDataClient {
         call_with_retry!(self, Read(request), LOOKUP_DEADLINE)
     }
 
-    /// Changes metadata, with at most 2,048 commands. Commands for one shard are applied together and in order. Returns the log index of the first
-    /// command's entry. A cluster at the feature level of the first release accepts at most 1,024 commands, all for one routing id.
+    /// Changes metadata, with at most 2,048 commands. Commands for one shard are applied together and in order. Returns
+    /// the log index of the first command's entry. A cluster at the feature level of the first release accepts at most
+    /// 1,024 commands, all for one routing id.
     ///
     /// # Errors
     /// [`CallError`]. The commands of some shards may have been applied. All of them can be repeated.
     pub async fn propose(&self, commands: Vec<pb::Command>) -> Result<u64, CallError> {
-        let reply: Result<pb::ProposeReply, CallError> = call!(self, Propose(pb::ProposeRequest { commands }), CONTROL_DEADLINE);
+        let reply: Result<pb::ProposeReply, CallError> =
+            call!(self, Propose(pb::ProposeRequest { commands }), CONTROL_DEADLINE);
         Ok(reply?.index)
     }
 
@@ -108,7 +114,8 @@ impl ClusterDataClient {
         call_with_retry!(self, Scan(request), LOOKUP_DEADLINE)
     }
 
-    /// Counts the members who have read messages of a channel. A cluster daemon of an earlier release refuses it with [`pb::Code::Rejected`].
+    /// Counts the members who have read messages of a channel. A cluster daemon of an earlier release refuses it with
+    /// [`pb::Code::Rejected`].
     ///
     /// # Errors
     /// [`CallError`].
@@ -116,20 +123,22 @@ impl ClusterDataClient {
         call_with_retry!(self, Readers(request), CONTROL_DEADLINE)
     }
 
-    /// Returns the heads of up to 4,096 channels in the order of the request. A head is the state of a channel, and of one user in it.
+    /// Returns the heads of up to 4,096 channels in the order of the request. A head is the state of a channel, and of
+    /// one user in it.
     ///
     /// # Errors
     /// [`CallError`], also when only one channel could not be read.
     pub async fn channel_heads(&self, channels: Vec<pb::HeadOf>) -> Result<Vec<pb::Head>, CallError> {
         let queries = channels.into_iter().map(|head| pb::Query { of: Some(pb::query::Of::Head(head)) }).collect();
         let responses = self.lookup(queries).await?;
-        let head =
-            |response: pb::Answer| response.error.map_or_else(|| response.head.ok_or(CallError::Mismatch), |error| Err(error.into()));
+        let head = |response: pb::Answer| {
+            response.error.map_or_else(|| response.head.ok_or(CallError::Mismatch), |error| Err(error.into()))
+        };
         responses.into_iter().map(head).collect()
     }
 
-    /// Returns the state of many channels, each with its newest messages. A reply that is full ends early. The caller must then ask again for the
-    /// remaining channels.
+    /// Returns the state of many channels, each with its newest messages. A reply that is full ends early. The caller
+    /// must then ask again for the remaining channels.
     ///
     /// # Errors
     /// [`CallError`].
@@ -143,8 +152,17 @@ impl ClusterDataClient {
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn conversations(&self, uid: &str, after: Option<pb::ChannelRef>, limit: u32) -> Result<pb::ConversationsReply, CallError> {
-        call_with_retry!(self, Conversations(pb::ConversationsRequest { uid: uid.to_owned(), after, limit }), CONTROL_DEADLINE)
+    pub async fn conversations(
+        &self,
+        uid: &str,
+        after: Option<pb::ChannelRef>,
+        limit: u32,
+    ) -> Result<pb::ConversationsReply, CallError> {
+        call_with_retry!(
+            self,
+            Conversations(pb::ConversationsRequest { uid: uid.to_owned(), after, limit }),
+            CONTROL_DEADLINE
+        )
     }
 
     /// Returns the conversations of a user that have new messages or waiting commands.
@@ -180,7 +198,8 @@ impl ClusterDataClient {
         call_with_retry!(self, Rows(request), CONTROL_DEADLINE)
     }
 
-    /// Returns the newest rows of a table, or channels with messages. A cluster daemon of an earlier release refuses it with [`pb::Code::Rejected`].
+    /// Returns the newest rows of a table, or channels with messages. A cluster daemon of an earlier release refuses it
+    /// with [`pb::Code::Rejected`].
     ///
     /// # Errors
     /// [`CallError`].
@@ -196,7 +215,8 @@ impl ClusterDataClient {
         call_with_retry!(self, Find(request), CONTROL_DEADLINE)
     }
 
-    /// Removes messages of one channel by sequence number, id or client number. Returns their number. Features: [`wk_types::features::RETENTION`].
+    /// Removes messages of one channel by sequence number, id or client number. Returns their number. Features:
+    /// [`wk_types::features::RETENTION`].
     ///
     /// # Errors
     /// [`CallError`]. Some messages may have been removed. The request can be repeated.
@@ -214,24 +234,28 @@ impl ClusterDataClient {
         Ok(reply?.messages)
     }
 
-    /// Imports messages of another server into the log of a channel, or prepares the channel for the import. See the request in
-    /// `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::IMPORT`].
+    /// Imports messages of another server into the log of a channel, or prepares the channel for the import. See the
+    /// request in `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::IMPORT`].
     ///
     /// # Errors
-    /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a message that the log cannot store.
+    /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a message
+    /// that the log cannot store.
     pub async fn import(&self, request: pb::ImportRequest) -> Result<pb::ImportReply, CallError> {
         call!(self, Import(request), CONTROL_DEADLINE)
     }
 
-    /// Replaces the payload of a message. See the request in `proto/wk/cluster/v1/cluster.proto`. Features: [`wk_types::features::EDITS`].
+    /// Replaces the payload of a message. See the request in `proto/wk/cluster/v1/cluster.proto`. Features:
+    /// [`wk_types::features::EDITS`].
     ///
     /// # Errors
-    /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a payload that the log cannot store.
+    /// [`CallError`]. The request can be repeated. `NotReady` for 10 minutes after an upgrade, `TooLarge` for a payload
+    /// that the log cannot store.
     pub async fn edit(&self, request: pb::EditRequest) -> Result<pb::EditReply, CallError> {
         call!(self, Edit(request), CONTROL_DEADLINE)
     }
 
-    /// Returns messages of a channel that were edited after a time, in the order of their last edits. Features: [`wk_types::features::EDITS`].
+    /// Returns messages of a channel that were edited after a time, in the order of their last edits. Features:
+    /// [`wk_types::features::EDITS`].
     ///
     /// # Errors
     /// [`CallError`].
@@ -263,8 +287,8 @@ impl ClusterDataClient {
         call_with_retry!(self, Spool(request), CONTROL_DEADLINE)
     }
 
-    /// Stores dead letters. Each replaces one with the same key, so the call can be repeated. If an endpoint has more than 10,000 dead letters, the
-    /// oldest are removed.
+    /// Stores dead letters. Each replaces one with the same key, so the call can be repeated. If an endpoint has more
+    /// than 10,000 dead letters, the oldest are removed.
     ///
     /// # Errors
     /// [`CallError`]. Some dead letters may have been stored. `NotReady` for 10 minutes after an upgrade.
@@ -273,7 +297,9 @@ impl ClusterDataClient {
         let (mut commands, mut bytes) = (Vec::new(), 0);
         for dead_letter in dead_letters {
             let size = dead_letter.encoded_len();
-            if !commands.is_empty() && (commands.len() == DEAD_LETTER_BATCH_LEN_MAX || bytes + size > DEAD_LETTER_BATCH_BYTES_MAX) {
+            if !commands.is_empty()
+                && (commands.len() == DEAD_LETTER_BATCH_LEN_MAX || bytes + size > DEAD_LETTER_BATCH_BYTES_MAX)
+            {
                 self.propose(std::mem::take(&mut commands)).await?;
                 bytes = 0;
             }
@@ -284,12 +310,17 @@ impl ClusterDataClient {
         if commands.is_empty() { Ok(()) } else { self.propose(commands).await.map(drop) }
     }
 
-    /// Returns dead letters of an endpoint after `after`, oldest first, at most 1,000, and the total number. With `limit` 0 it returns only the
-    /// number.
+    /// Returns dead letters of an endpoint after `after`, oldest first, at most 1,000, and the total number. With
+    /// `limit` 0 it returns only the number.
     ///
     /// # Errors
     /// [`CallError`]. `NotReady` for 10 minutes after an upgrade.
-    pub async fn dead_letters(&self, endpoint: &str, after: Option<pb::DeadKey>, limit: u32) -> Result<pb::DeadReply, CallError> {
+    pub async fn dead_letters(
+        &self,
+        endpoint: &str,
+        after: Option<pb::DeadKey>,
+        limit: u32,
+    ) -> Result<pb::DeadReply, CallError> {
         self.check_dead_letter_support()?;
         call_with_retry!(self, Dead(pb::DeadRequest { endpoint: endpoint.to_owned(), after, limit }), CONTROL_DEADLINE)
     }
@@ -333,7 +364,8 @@ impl ClusterDataClient {
     pub async fn events_with_limits(&self, mut request: pb::EventsRequest) -> Result<Vec<pb::Events>, CallError> {
         let mut all = Vec::with_capacity(request.of.len());
         while !request.of.is_empty() {
-            let reply: Result<pb::EventsReply, CallError> = call_with_retry!(self, Events(request.clone()), CONTROL_DEADLINE);
+            let reply: Result<pb::EventsReply, CallError> =
+                call_with_retry!(self, Events(request.clone()), CONTROL_DEADLINE);
             let mut events = reply?.events;
             if events.is_empty() || events.len() > request.of.len() {
                 return Err(CallError::Mismatch);
@@ -364,7 +396,8 @@ impl ClusterDataClient {
             match reply {
                 Ok(reply) if (1..=requested).contains(&reply.messages.len()) => all.extend(reply.messages),
                 Ok(_) => return Err(CallError::Mismatch),
-                // UNTIL 0.5: remove this arm. An older cluster daemon does not know the request, so the copies are sent as they are.
+                // UNTIL 0.5: remove this arm. An older cluster daemon does not know the request, so the copies are sent
+                // as they are.
                 Err(err) if err.code() == pb::Code::Rejected => all.resize(copies.len(), pb::Current::default()),
                 Err(err) => return Err(err),
             }
@@ -382,8 +415,8 @@ impl ClusterDataClient {
         reply.map(drop)
     }
 
-    /// Saves cursors as the new owner of their buckets. After this call, writes of earlier owners to these buckets are refused.
-    /// Returns the applied index of each group; all existing entries are at or below it.
+    /// Saves cursors as the new owner of their buckets. After this call, writes of earlier owners to these buckets are
+    /// refused. Returns the applied index of each group; all existing entries are at or below it.
     ///
     /// # Errors
     /// [`CallError`].

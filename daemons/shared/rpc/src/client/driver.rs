@@ -42,10 +42,14 @@ async fn run_stream(
 ) -> Result<(), String> {
     let channel = dial(socket).await.map_err(|e| e.to_string())?;
     let (sender, requests) = mpsc::channel(CALLS_IN_FLIGHT_MAX);
-    let mut client = DataClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let mut client = DataClient::new(channel)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let response = client.open(ReceiverStream::new(requests)).await.map_err(|e| e.to_string())?;
-    // A cluster of the first release does not send the header. Overwrite the known level, because a new cluster process may be a downgrade.
-    let feature_level = response.metadata().get(FEATURES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
+    // A cluster of the first release does not send the header. Overwrite the known level, because a new cluster process
+    // may be a downgrade.
+    let feature_level =
+        response.metadata().get(FEATURES_HEADER).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0);
     shared.feature_level.store(from_reply(feature_level), Ordering::Relaxed);
     // The clock of a new cluster process may be behind that of the old one.
     shared.last_change_ms.store(0, Ordering::Relaxed);

@@ -8,7 +8,8 @@ use super::{CallError, ReplyResult};
 /// Result for a waiting caller.
 pub(super) type CallResult = Result<ReplyResult, CallError>;
 
-/// Open requests. An id consists of a slot and a counter (`generation`), so that a late response cannot be matched to a later request in the same slot.
+/// Open requests. An id consists of a slot and a counter (`generation`), so that a late response cannot be matched to a
+/// later request in the same slot.
 #[derive(Debug, Default)]
 pub(super) struct PendingCalls {
     slots: Slab<(u32, oneshot::Sender<CallResult>)>,

@@ -53,7 +53,10 @@ impl From<pb::Table> for Node {
     fn from(table: pb::Table) -> Self {
         let pool = |pool: pb::PoolSlots| {
             let slots = |list: Vec<u32>| list.into_iter().filter_map(|s| u16::try_from(s).ok()).collect();
-            Some((pool.daemon.parse().ok()?, PoolSlots { slots: slots(pool.slots), next: slots(pool.next), held: pool.held }))
+            Some((
+                pool.daemon.parse().ok()?,
+                PoolSlots { slots: slots(pool.slots), next: slots(pool.next), held: pool.held },
+            ))
         };
         Self {
             epoch: table.epoch,

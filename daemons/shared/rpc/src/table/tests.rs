@@ -6,15 +6,28 @@ const USER: Daemon = Daemon::Worker(Pool::User);
 
 /// Table of a node with this number of user workers, now and after a move.
 fn node(id: u32, epoch: u64, [slots, next]: [u32; 2]) -> pb::Table {
-    let pool = pb::PoolSlots { daemon: USER.to_string(), slots: (0..slots).collect(), next: (0..next).collect(), held: false };
-    let row = |slot| pb::Instance { name: format!("{USER}@{slot}"), incarnation: u64::from(id), ..pb::Instance::default() };
-    pb::Table { epoch, node_id: id, instances: (0..slots).map(row).collect(), pools: vec![pool], ..pb::Table::default() }
+    let pool =
+        pb::PoolSlots { daemon: USER.to_string(), slots: (0..slots).collect(), next: (0..next).collect(), held: false };
+    let row =
+        |slot| pb::Instance { name: format!("{USER}@{slot}"), incarnation: u64::from(id), ..pb::Instance::default() };
+    pb::Table {
+        epoch,
+        node_id: id,
+        instances: (0..slots).map(row).collect(),
+        pools: vec![pool],
+        ..pb::Table::default()
+    }
 }
 
 /// Cluster of nodes 1 to 3, as node 1 sees it. User workers work on `serving_node`.
 fn cluster(epoch: u64, serving_node: u32, up_nodes: &[u32]) -> ClusterTable {
     let pool_nodes = PbHomes { daemon: USER.to_string(), nodes: vec![serving_node] };
-    ClusterTable { epoch, pools: vec![pool_nodes], nodes: up_nodes.iter().map(|id| node(*id, 5, [1, 0])).collect(), met: u64::MAX }
+    ClusterTable {
+        epoch,
+        pools: vec![pool_nodes],
+        nodes: up_nodes.iter().map(|id| node(*id, 5, [1, 0])).collect(),
+        met: u64::MAX,
+    }
 }
 
 #[test]
@@ -33,7 +46,10 @@ fn buckets_belong_to_workers_of_the_serving_node() {
     assert_eq!(table.row(USER, two).unwrap().incarnation, 2);
     assert!(table.addrs(USER).into_iter().eq([ProcessAddr::local(0), ProcessAddr::local(1), two, three]));
     assert_eq!((table.rows_on_all_nodes(USER).count(), table.instances_of(USER).count()), (4, 2));
-    assert_eq!((table.epoch, table.owner_epoch(), table.cluster_node_id(), single_node.cluster_node_id()), (7, 7, NodeId(1), NodeId(0)));
+    assert_eq!(
+        (table.epoch, table.owner_epoch(), table.cluster_node_id(), single_node.cluster_node_id()),
+        (7, 7, NodeId(1), NodeId(0))
+    );
 }
 
 #[test]
@@ -50,7 +66,9 @@ fn owners_matches_per_bucket_lookups() {
     for (serving_node, slots) in [(1, [2, 0]), (1, [2, 3]), (2, [2, 3]), (3, [1, 0])] {
         let table = Table::merged(node(1, 4, slots), cluster(3, serving_node, &[2]), &Table::default());
         assert!(
-            Bucket::all().map(|bucket| [table.owner(USER, bucket), table.next_owner(USER, bucket)]).eq(table.owners(USER)),
+            Bucket::all()
+                .map(|bucket| [table.owner(USER, bucket), table.next_owner(USER, bucket)])
+                .eq(table.owners(USER)),
             "{serving_node} {slots:?}"
         );
     }
@@ -74,7 +92,8 @@ fn epoch_increases_with_owner_change_on_any_node() {
 
 #[test]
 fn workers_are_active_on_serving_node_gateways_on_all() {
-    let gateway = |id: u32| pb::Instance { name: "gateway@0".into(), incarnation: u64::from(id), ..pb::Instance::default() };
+    let gateway =
+        |id: u32| pb::Instance { name: "gateway@0".into(), incarnation: u64::from(id), ..pb::Instance::default() };
     let with_gateway = |id| {
         let mut table = node(id, 5, [1, 0]);
         table.instances.push(gateway(id));
@@ -84,7 +103,8 @@ fn workers_are_active_on_serving_node_gateways_on_all() {
     cluster_table.nodes = vec![with_gateway(2), with_gateway(3)];
     let table = Table::merged(with_gateway(1), cluster_table, &Table::default());
     let [serving_node, other] = [2, 3].map(|node| ProcessAddr::new(NodeId(node), 0));
-    let expected_active = |daemon| [ProcessAddr::local(0), serving_node, other].map(|addr| table.is_expected_active(daemon, addr));
+    let expected_active =
+        |daemon| [ProcessAddr::local(0), serving_node, other].map(|addr| table.is_expected_active(daemon, addr));
     assert_eq!((expected_active(USER), expected_active(Daemon::Gateway)), ([false, true, false], [true; 3]));
     assert!(table.is_expected(USER, other), "it may have something left to say");
 }

@@ -1,4 +1,5 @@
-//! Keeps the table of a process up to date. The supervisor sends the table of this node, and the cluster daemon those of the other nodes.
+//! Keeps the table of a process up to date. The supervisor sends the table of this node, and the cluster daemon those
+//! of the other nodes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use crate::dial::dial;
 use crate::epochs::{EpochAcker, Epochs, Reporter};
 use crate::limits::CONTROL_DEADLINE;
 
-/// Watch on the current node table. Cheap to clone. Each clone tracks which table it has seen. The watch ends with its last clone.
+/// Watch on the current node table. Cheap to clone. Each clone tracks which table it has seen. The watch ends with its
+/// last clone.
 #[derive(Debug, Clone)]
 pub struct TableWatch {
     table: channel::Receiver<Arc<Table>>,
@@ -96,26 +98,43 @@ impl TableMerger {
     }
 }
 
-/// Watches the table that is served on `node_sock`. `instance` and `incarnation` are those of this process. Incarnation 0 is for a caller that only
-/// reads the table, and does not take part in moves of buckets. The table has no other nodes.
+/// Watches the table that is served on `node_sock`. `instance` and `incarnation` are those of this process. Incarnation
+/// 0 is for a caller that only reads the table, and does not take part in moves of buckets. The table has no other
+/// nodes.
 ///
 /// The watch reconnects by itself, and keeps the last table until then. Must be called inside a tokio runtime.
 pub fn watch(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation) -> TableWatch {
     start(node_sock.into(), instance, incarnation, 0, RemoteTables::SingleNode)
 }
 
-/// Like [`watch`], for a node of a cluster. The table also has the relevant processes of other nodes.
-/// `session_losses` is for a gateway: the number of times that the cluster had dropped this node's sessions when the gateway started.
-pub fn watch_in_cluster(node_sock: impl Into<PathBuf>, instance: &str, incarnation: Incarnation, session_losses: u64) -> TableWatch {
+/// Like [`watch`], for a node of a cluster. The table also has the relevant processes of other nodes. `session_losses`
+/// is for a gateway: the number of times that the cluster had dropped this node's sessions when the gateway started.
+pub fn watch_in_cluster(
+    node_sock: impl Into<PathBuf>,
+    instance: &str,
+    incarnation: Incarnation,
+    session_losses: u64,
+) -> TableWatch {
     start(node_sock.into(), instance, incarnation, session_losses, RemoteTables::NotReceived)
 }
 
-fn start(node_sock: PathBuf, instance: &str, incarnation: Incarnation, session_losses: u64, remote: RemoteTables) -> TableWatch {
+fn start(
+    node_sock: PathBuf,
+    instance: &str,
+    incarnation: Incarnation,
+    session_losses: u64,
+    remote: RemoteTables,
+) -> TableWatch {
     let is_single_node = matches!(remote, RemoteTables::SingleNode);
     let (sender, table) = channel::channel(Arc::new(Table::default()));
     let epochs = Arc::new(Epochs::default());
     let sources = Mutex::new(SourceTables { local: None, remote });
-    let merger = Arc::new(TableMerger { sources, table: sender, cluster: channel::channel(None).0, epochs: Arc::clone(&epochs) });
+    let merger = Arc::new(TableMerger {
+        sources,
+        table: sender,
+        cluster: channel::channel(None).0,
+        epochs: Arc::clone(&epochs),
+    });
     let reporter = Reporter {
         node_sock: node_sock.clone(),
         instance: instance.to_owned(),
@@ -152,11 +171,17 @@ fn start(node_sock: PathBuf, instance: &str, incarnation: Incarnation, session_l
 impl TableWatch {
     /// Creates a watch on tables that the caller publishes, for tests and for processes without a supervisor.
     pub fn from_channel(table: channel::Receiver<Arc<Table>>) -> Self {
-        let shared = WatchShared { node_sock: PathBuf::new(), instance: String::new(), epochs: Arc::default(), tasks: Vec::new() };
+        let shared = WatchShared {
+            node_sock: PathBuf::new(),
+            instance: String::new(),
+            epochs: Arc::default(),
+            tasks: Vec::new(),
+        };
         Self { table, shared: Arc::new(shared) }
     }
 
-    /// Returns the current table, without marking it as seen. Before the first table it returns an empty one with epoch 0.
+    /// Returns the current table, without marking it as seen. Before the first table it returns an empty one with
+    /// epoch 0.
     pub fn get(&self) -> Arc<Table> {
         Arc::clone(&self.table.borrow())
     }
@@ -186,7 +211,8 @@ impl TableWatch {
         }
     }
 
-    /// Registers a component that handles moves of buckets. The process reports an epoch when all its ackers have acknowledged it.
+    /// Registers a component that handles moves of buckets. The process reports an epoch when all its ackers have
+    /// acknowledged it.
     pub fn epoch_acker(&self) -> EpochAcker {
         self.shared.epochs.new_acker()
     }
@@ -203,7 +229,12 @@ impl TableWatch {
         }
     }
 
-    async fn try_report_stall(&self, stalled: InstanceName, incarnation: Incarnation, duration: std::time::Duration) -> Result<(), String> {
+    async fn try_report_stall(
+        &self,
+        stalled: InstanceName,
+        incarnation: Incarnation,
+        duration: std::time::Duration,
+    ) -> Result<(), String> {
         let report = pb::StallReport {
             reporter: self.shared.instance.clone(),
             instance: stalled.to_string(),
@@ -218,27 +249,36 @@ impl TableWatch {
         Ok(())
     }
 
-    /// Reports to the cluster daemon that a process on `node` is slow: items have been waiting `duration` for it. Errors are only logged.
+    /// Reports to the cluster daemon that a process on `node` is slow: items have been waiting `duration` for it.
+    /// Errors are only logged.
     pub async fn report_lag(&self, node: NodeId, duration: std::time::Duration) {
         let Some(cluster) = self.get().instance(CLUSTER_INSTANCE).map(|row| row.link_socket.clone()) else { return };
         let behind_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let report = BehindRequest { instance: self.shared.instance.clone(), node: node.0.into(), behind_ms };
-        let call =
-            async { NodesClient::new(dial(cluster).await.map_err(|e| e.to_string())?).behind(report).await.map_err(|e| e.to_string()) };
-        if let Ok(Err(err)) | Err(err) = tokio::time::timeout(CONTROL_DEADLINE, call).await.map_err(|_| "deadline passed".to_owned()) {
+        let call = async {
+            NodesClient::new(dial(cluster).await.map_err(|e| e.to_string())?)
+                .behind(report)
+                .await
+                .map_err(|e| e.to_string())
+        };
+        if let Ok(Err(err)) | Err(err) =
+            tokio::time::timeout(CONTROL_DEADLINE, call).await.map_err(|_| "deadline passed".to_owned())
+        {
             tracing::debug!(%node, err, "a node that is behind was not reported");
         }
     }
 }
 
-/// Follows the table that is served on `node_sock`, forever. Calls `on_table` with `None` for each new connection, and then with each table.
+/// Follows the table that is served on `node_sock`, forever. Calls `on_table` with `None` for each new connection, and
+/// then with each table.
 pub async fn follow_node(node_sock: &Path, instance: &str, mut on_table: impl FnMut(Option<pb::Table>)) {
     let mut backoff = Backoff::default();
     loop {
         let follow = async {
             let channel = dial(node_sock).await.map_err(|e| e.to_string())?;
             let request = pb::WatchRequest { instance: instance.to_owned() };
-            let mut tables = NodeTableClient::new(channel).watch(request).await.map_err(|e| e.to_string())?.into_inner();
+            let mut tables =
+                NodeTableClient::new(channel).watch(request).await.map_err(|e| e.to_string())?.into_inner();
             on_table(None);
             while let Some(table) = tables.message().await.map_err(|e| e.to_string())? {
                 backoff.reset();
@@ -254,7 +294,8 @@ pub async fn follow_node(node_sock: &Path, instance: &str, mut on_table: impl Fn
     }
 }
 
-/// Follows the tables of other nodes from the cluster daemon, forever. While that daemon is unavailable, the last tables stay valid.
+/// Follows the tables of other nodes from the cluster daemon, forever. While that daemon is unavailable, the last
+/// tables stay valid.
 async fn follow_cluster(merger: Arc<TableMerger>, instance: String) {
     let (mut backoff, mut rows) = (Backoff::default(), merger.cluster.subscribe());
     loop {
@@ -266,10 +307,15 @@ async fn follow_cluster(merger: Arc<TableMerger>, instance: String) {
         let Some(Row { link_socket, .. }) = row else { continue };
         let follow = async {
             let channel = dial(link_socket).await.map_err(|e| tonic::Status::unavailable(e.to_string()))?;
-            let mut tables = NodesClient::new(channel).watch(TableRequest { instance: instance.clone() }).await?.into_inner();
+            let mut tables =
+                NodesClient::new(channel).watch(TableRequest { instance: instance.clone() }).await?.into_inner();
             while let Some(table) = tables.message().await? {
                 backoff.reset();
-                merger.set_remote(if table.epoch == 0 { RemoteTables::SingleNode } else { RemoteTables::Cluster(table) });
+                merger.set_remote(if table.epoch == 0 {
+                    RemoteTables::SingleNode
+                } else {
+                    RemoteTables::Cluster(table)
+                });
             }
             Ok::<_, tonic::Status>(())
         };

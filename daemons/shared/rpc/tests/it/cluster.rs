@@ -13,7 +13,10 @@ fn alloc(owner: u64) -> Op {
 
 /// Returns the first id of the lease, which the fake server sets to `owner`.
 async fn alloc_ids(cluster: &ClusterDataClient, owner: u64) -> Result<i64, CallError> {
-    cluster.alloc_ids(AllocIdsRequest { owner, ..AllocIdsRequest::default() }).await.map(|reply| reply.lease.expect("a lease").first)
+    cluster
+        .alloc_ids(AllocIdsRequest { owner, ..AllocIdsRequest::default() })
+        .await
+        .map(|reply| reply.lease.expect("a lease").first)
 }
 
 #[tokio::test]
@@ -25,7 +28,9 @@ async fn calls_return_responses_refusals_and_timeouts() {
     let cluster = ClusterDataClient::connect(table::watch(&node, "test", 1));
     assert_eq!(alloc_ids(&cluster, 10).await.unwrap(), 10);
     match alloc_ids(&cluster, 13).await {
-        Err(CallError::Refused { code: Code::Overloaded, retry_after, .. }) => assert_eq!(retry_after, Duration::from_millis(5)),
+        Err(CallError::Refused { code: Code::Overloaded, retry_after, .. }) => {
+            assert_eq!(retry_after, Duration::from_millis(5))
+        }
         other => unreachable!("{other:?}"),
     }
     // The server gets the request and does not answer, so the outcome is unknown.

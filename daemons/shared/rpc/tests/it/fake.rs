@@ -113,8 +113,8 @@ impl NodeTable for TableService {
     }
 }
 
-/// Fake data stream. It answers `AllocIds` with an even owner, and refuses owner 13. Other requests get no response and are counted in `ignored_count`.
-/// A `Read` is answered only if `ignored_count` is already above 0.
+/// Fake data stream. It answers `AllocIds` with an even owner, and refuses owner 13. Other requests get no response and
+/// are counted in `ignored_count`. A `Read` is answered only if `ignored_count` is already above 0.
 pub(crate) struct ClusterServer {
     pub(crate) ignored_count: watch::Sender<u32>,
     path: PathBuf,
@@ -192,7 +192,8 @@ fn spawn(path: &Path, routes: Routes) -> JoinHandle<()> {
     tokio::spawn(async move { serve(listener, routes, ServeOptions::default(), std::future::pending()).await.unwrap() })
 }
 
-/// Ends the accept loop and removes the socket file. Open connections stay until their clients close them, because tonic runs them as separate tasks.
+/// Ends the accept loop and removes the socket file. Open connections stay until their clients close them, because
+/// tonic runs them as separate tasks.
 async fn stop(task: Option<JoinHandle<()>>, path: &Path) {
     if let Some(task) = task {
         task.abort();

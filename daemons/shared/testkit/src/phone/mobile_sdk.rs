@@ -1,8 +1,9 @@
 //! Models how the Android and iOS SDKs request the missing messages of a page.
 //! No I/O. The rules follow the source code of the SDKs (iOS: release 1.0.9).
 //!
-//! Both SDKs load a page from their database, look for gaps in the sequences, request them, and look again, at most [`PAGE_REQUESTS_MAX`] times.
-//! Neither can remember that a gap has no messages. Not modelled: messages that the user deletes on the phone, and messages that are being sent.
+//! Both SDKs load a page from their database, look for gaps in the sequences, request them, and look again, at most
+//! [`PAGE_REQUESTS_MAX`] times. Neither can remember that a gap has no messages. Not modelled: messages that the user
+//! deletes on the phone, and messages that are being sent.
 
 /// Maximum number of requests for one page. Then the phone shows the page even if it has gaps.
 pub const PAGE_REQUESTS_MAX: usize = 5;
@@ -10,12 +11,13 @@ pub const PAGE_REQUESTS_MAX: usize = 5;
 /// SDK of a phone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MobileSdk {
-    /// The Android SDK. When a channel is opened, it always requests the newest page. It fills all gaps of a page with one request.
-    /// It stops asking after an answer that is shorter than a page. Scrolling ends at an empty page.
+    /// The Android SDK. When a channel is opened, it always requests the newest page. It fills all gaps of a page with
+    /// one request. It stops asking after an answer that is shorter than a page. Scrolling ends at an empty page.
     Android,
-    /// The iOS SDK. It requests nothing if it has all messages of a channel. It requests the lowest gap of a page first, and stops asking after an
-    /// answer without new messages. Scrolling ends at a page that is not full. It treats an empty answer as an error, and the app then shows no first
-    /// page. So a channel with less than one page of messages can be opened only if its first message has the sequence 1.
+    /// The iOS SDK. It requests nothing if it has all messages of a channel. It requests the lowest gap of a page
+    /// first, and stops asking after an answer without new messages. Scrolling ends at a page that is not full. It
+    /// treats an empty answer as an error, and the app then shows no first page. So a channel with less than one page
+    /// of messages can be opened only if its first message has the sequence 1.
     Ios,
 }
 
@@ -63,7 +65,8 @@ impl MobileSdk {
         }
     }
 
-    /// Returns the request for the missing messages of a page. The page ends below the sequence `before_seq`, or with the newest message if `before_seq` is 0.
+    /// Returns the request for the missing messages of a page. The page ends below the sequence `before_seq`, or with
+    /// the newest message if `before_seq` is 0.
     pub(super) fn next_request(self, page: &[u64], before_seq: u64) -> Option<SyncRange> {
         let (first, last) = (page.first().copied().unwrap_or(0), page.last().copied().unwrap_or(0));
         let is_short = page.len() < self.page_size();
@@ -73,14 +76,17 @@ impl MobileSdk {
             Self::Android => {
                 let (mut page_gaps, start_seq) = (gaps(page), before_seq - 1);
                 let Some((low, high)) = page_gaps.next() else {
-                    // The page has no gaps. If it is not full and does not begin at sequence 1, Android still asks for older messages.
+                    // The page has no gaps. If it is not full and does not begin at sequence 1, Android still asks for
+                    // older messages.
                     return (is_short && first != 1).then(|| SyncRange::older(start_seq, u64::from(start_seq == 0)));
                 };
                 Some(SyncRange::older(page_gaps.next_back().map_or(high, |(_, high)| high), low))
             }
             Self::Ios if before_seq == 1 => None,
             // The range includes the neighbouring message that the phone has, so that no answer is empty.
-            Self::Ios if before_seq > 0 && last + 1 != before_seq => Some(SyncRange::older(before_seq - 1, last.saturating_sub(1))),
+            Self::Ios if before_seq > 0 && last + 1 != before_seq => {
+                Some(SyncRange::older(before_seq - 1, last.saturating_sub(1)))
+            }
             Self::Ios => match gaps(page).next() {
                 Some((low, high)) => Some(SyncRange { start: low + 1, end: high + 1, pull_newer: true }),
                 None if is_short && first != 1 => {
@@ -95,8 +101,12 @@ impl MobileSdk {
     pub(super) fn should_stop(self, page: &[u64], before_seq: u64, request: SyncRange, response: &[u64]) -> bool {
         match self {
             Self::Android => before_seq == 0 || response.len() < self.page_size(),
-            // iOS never gives up on a gap between the page and `before_seq`, so only [`PAGE_REQUESTS_MAX`] ends those requests.
-            Self::Ios => response.is_empty() || request.pull_newer && !page.is_empty() && response.iter().all(|seq| page.contains(seq)),
+            // iOS never gives up on a gap between the page and `before_seq`, so only [`PAGE_REQUESTS_MAX`] ends those
+            // requests.
+            Self::Ios => {
+                response.is_empty()
+                    || request.pull_newer && !page.is_empty() && response.iter().all(|seq| page.contains(seq))
+            }
         }
     }
 

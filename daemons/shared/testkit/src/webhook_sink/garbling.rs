@@ -45,7 +45,8 @@ impl AsyncRead for GarblingStream {
 
 impl AsyncWrite for GarblingStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let garbage: Vec<u8> = if self.is_garbled.load(Ordering::SeqCst) { buf.iter().map(|byte| !byte).collect() } else { Vec::new() };
+        let garbage: Vec<u8> =
+            if self.is_garbled.load(Ordering::SeqCst) { buf.iter().map(|byte| !byte).collect() } else { Vec::new() };
         Pin::new(&mut self.stream).poll_write(cx, if garbage.is_empty() { buf } else { &garbage })
     }
 

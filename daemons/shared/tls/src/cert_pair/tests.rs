@@ -40,9 +40,13 @@ fn sorts_the_chain() {
     let root = CertAuthority::new("root").unwrap();
     let (intermediate, other) = (root.new_intermediate("between").unwrap(), CertAuthority::new("other").unwrap());
     let leaf = intermediate.sign(EC[0], DAY_S, 91 * DAY_S).unwrap();
-    let ordered = read_pair([&leaf, &intermediate.pem(), &root.pem(), &other.pem()].map(String::as_str).concat(), EC[0]).unwrap();
+    let ordered =
+        read_pair([&leaf, &intermediate.pem(), &root.pem(), &other.pem()].map(String::as_str).concat(), EC[0]).unwrap();
     assert_eq!(ordered.certified.cert.len(), 4);
-    for shuffled in [[&root.pem(), &intermediate.pem(), &leaf, &other.pem()], [&other.pem(), &root.pem(), &leaf, &intermediate.pem()]] {
+    for shuffled in [
+        [&root.pem(), &intermediate.pem(), &leaf, &other.pem()],
+        [&other.pem(), &root.pem(), &leaf, &intermediate.pem()],
+    ] {
         assert!(read_pair(shuffled.map(String::as_str).concat(), EC[0]).unwrap().is_same(&ordered));
     }
 }
@@ -53,7 +57,11 @@ fn errors_name_the_file_and_give_advice() {
     let weak = "-----BEGIN PRIVATE KEY-----\nAAEC\n-----END PRIVATE KEY-----";
     let version_1 = include_str!("../../testdata/version1.pem");
     let cases: [(Result<CertPair, CertError>, &str, &str); 9] = [
-        (read_pair(version_1, EC[0]), "chain.pem is of version 1, clients want version 3", "openssl req -x509 -days 365 -key"),
+        (
+            read_pair(version_1, EC[0]),
+            "chain.pem is of version 1, clients want version 3",
+            "openssl req -x509 -days 365 -key",
+        ),
         (read_pair(version_1, RSA[0]), "key.pem does not match the certificate in", "same renewal"),
         (read_pair(&chain, EC[1]), "key.pem does not match the certificate in", "same renewal"),
         (read_pair(RSA[0], &chain), "chain.pem has no certificate, but PRIVATE KEY", "tls.certFile"),
@@ -77,8 +85,10 @@ fn validity_depends_on_the_time() {
     let cert_authority = CertAuthority::new("root").unwrap();
     let validities = |days: u64, check_days: &[u64]| {
         let pair = read_pair(cert_authority.sign(EC[0], DAY_S, (1 + days) * DAY_S).unwrap(), EC[0]).unwrap();
-        let results: Vec<_> =
-            check_days.iter().map(|day| (pair.validity(day * DAY_S + 1), pair.problem(day * DAY_S + 1).map(|n| n.is_serving))).collect();
+        let results: Vec<_> = check_days
+            .iter()
+            .map(|day| (pair.validity(day * DAY_S + 1), pair.problem(day * DAY_S + 1).map(|n| n.is_serving)))
+            .collect();
         (results, pair)
     };
     let (valid, expiring) = ((Validity::Valid, None), (Validity::Expiring, Some(true)));

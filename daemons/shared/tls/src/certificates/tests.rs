@@ -28,7 +28,8 @@ fn prefers_the_valid_certificate() {
     let not_yet_valid = new([80, 170]);
     let damaged = || Err(CertError::Damaged("chain.pem".into()));
     let now_s = 70 * DAY_S;
-    // Columns: certificate in use, certificate that was read, expected choice, whether clients are served, and a part of the expected problem.
+    // Columns: certificate in use, certificate that was read, expected choice, whether clients are served, and a part
+    // of the expected problem.
     for (current, loaded, expected, is_serving, needle) in [
         (None, Ok(&renewed), Some(&renewed), None, ""),
         (Some(&old), Ok(&renewed), Some(&renewed), None, ""),
@@ -42,11 +43,18 @@ fn prefers_the_valid_certificate() {
         (Some(&old), Ok(&not_yet_valid), Some(&old), Some(true), "begins on 1970-03-22"),
         (None, Ok(&expired), Some(&expired), Some(false), "has ended"),
         (Some(&expired), Ok(&not_yet_valid), Some(&not_yet_valid), Some(false), "begins on"),
-        (Some(&old), Err(()), Some(&old), Some(true), "damaged: copy it again; still using the previous one, which ends on 1970-04-02"),
+        (
+            Some(&old),
+            Err(()),
+            Some(&old),
+            Some(true),
+            "damaged: copy it again; still using the previous one, which ends on 1970-04-02",
+        ),
         (Some(&expired), Err(()), Some(&expired), Some(false), "damaged"),
         (None, Err(()), None, Some(false), "damaged"),
     ] {
-        let (actual, problem) = choose(current.cloned(), loaded.map_or_else(|()| damaged(), |pair| Ok(Arc::clone(pair))), now_s);
+        let (actual, problem) =
+            choose(current.cloned(), loaded.map_or_else(|()| damaged(), |pair| Ok(Arc::clone(pair))), now_s);
         assert_eq!(actual.as_ref().map(Arc::as_ptr), expected.map(Arc::as_ptr), "{needle}");
         assert_eq!(problem.as_ref().map(|problem| problem.is_serving), is_serving, "{needle}");
         assert!(problem.map(|problem| problem.to_string()).unwrap_or_default().contains(needle), "{needle}");
@@ -57,7 +65,8 @@ fn now_s() -> u64 {
     10 * DAY_S
 }
 
-/// Switches symbolic links as `certbot` and Kubernetes do: the file names stay the same, but the links point to a new folder.
+/// Switches symbolic links as `certbot` and Kubernetes do: the file names stay the same, but the links point to a new
+/// folder.
 #[tokio::test(start_paused = true)]
 async fn follows_symlink_renewal_and_skips_mismatched_pair() {
     let dir = tempfile::tempdir().unwrap();
@@ -77,7 +86,8 @@ async fn follows_symlink_renewal_and_skips_mismatched_pair() {
     };
     link(&old, "chain.pem");
     link(&old, "key.pem");
-    let certificates = Certificates::open(CertFiles { certificate: live.join("chain.pem"), key: live.join("key.pem") }, now_s());
+    let certificates =
+        Certificates::open(CertFiles { certificate: live.join("chain.pem"), key: live.join("key.pem") }, now_s());
     let current = || certificates.0.current.load_full().unwrap();
     let before = current();
     let (problem_tx, mut problem_rx) = mpsc::channel(8);
@@ -87,7 +97,10 @@ async fn follows_symlink_renewal_and_skips_mismatched_pair() {
     });
     link(&new, "chain.pem");
     let message = problem_rx.recv().await.unwrap().unwrap();
-    assert!(message.contains("does not match the certificate") && message.contains("still using the previous one"), "{message}");
+    assert!(
+        message.contains("does not match the certificate") && message.contains("still using the previous one"),
+        "{message}"
+    );
     assert!(current().is_same(&before));
     link(&new, "key.pem");
     certificates.request_reload();

@@ -5,8 +5,8 @@ use super::results::header;
 use super::write::{self, Writer};
 use crate::{Disconnect, Event, RecvRef, Setting};
 
-/// Appends a `recv` notification with a message. `x.payload` must be unencrypted, and `x.msg_key` is not used. The member `header` is always written,
-/// because some SDKs require it.
+/// Appends a `recv` notification with a message. `x.payload` must be unencrypted, and `x.msg_key` is not used. The
+/// member `header` is always written, because some SDKs require it.
 pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect) {
     out.reserve(x.payload.len() / 3 * 4 + 512);
     notice(out, "recv", dialect, |w| {
@@ -30,7 +30,8 @@ pub fn recv(out: &mut Vec<u8>, x: &RecvRef<'_>, dialect: Dialect) {
     });
 }
 
-/// Appends an `event` notification. `x.data` is written as a JSON string. The caller must check that neither id nor type is empty (client.md §6.9).
+/// Appends an `event` notification. `x.data` is written as a JSON string. The caller must check that neither id nor
+/// type is empty (client.md §6.9).
 pub fn event(out: &mut Vec<u8>, x: &Event<'_>, dialect: Dialect) {
     let data = String::from_utf8_lossy(x.data);
     notice(out, "event", dialect, |w| {
@@ -41,7 +42,8 @@ pub fn event(out: &mut Vec<u8>, x: &Event<'_>, dialect: Dialect) {
     });
 }
 
-/// Appends a `disconnect` notification. The caller must then close the connection, after the delay that client.md §8.4 specifies.
+/// Appends a `disconnect` notification. The caller must then close the connection, after the delay that client.md §8.4
+/// specifies.
 pub fn disconnect(out: &mut Vec<u8>, x: &Disconnect, dialect: Dialect) {
     notice(out, "disconnect", dialect, |w| {
         w.int("reasonCode", x.reason.0);
@@ -58,7 +60,12 @@ fn notice(out: &mut Vec<u8>, method: &str, dialect: Dialect, params: impl Fn(&mu
 }
 
 fn setting_if(w: &mut Writer<'_>, setting: Setting) {
-    let shown = [("receipt", setting.receipt()), ("signal", setting.signal()), ("stream", setting.stream()), ("topic", setting.topic())];
+    let shown = [
+        ("receipt", setting.receipt()),
+        ("signal", setting.signal()),
+        ("stream", setting.stream()),
+        ("topic", setting.topic()),
+    ];
     if shown.iter().any(|(_, on)| *on) {
         w.object("setting", |w| {
             for (key, on) in shown {

@@ -1,4 +1,5 @@
-//! Members of a JSON object, with their values as raw text. A lookup finds a key in camelCase, in any letter case, or in snake_case.
+//! Members of a JSON object, with their values as raw text. A lookup finds a key in camelCase, in any letter case, or
+//! in snake_case.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -17,8 +18,8 @@ pub(super) struct Object<'a> {
 }
 
 impl<'a> Object<'a> {
-    /// Returns the value of `key`, which must be in camelCase. As in the original server, `null` counts as missing, and the last value is used if a
-    /// key occurs twice.
+    /// Returns the value of `key`, which must be in camelCase. As in the original server, `null` counts as missing, and
+    /// the last value is used if a key occurs twice.
     pub(super) fn get(&self, key: &str) -> Option<&'a RawValue> {
         let exact = self.find(|name| name == key);
         let found = exact.or_else(|| self.find(|name| name.eq_ignore_ascii_case(key))).or_else(|| {

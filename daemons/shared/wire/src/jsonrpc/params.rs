@@ -44,7 +44,11 @@ pub(super) fn send(o: &Object<'_>) -> Result<Send, Wrong> {
 }
 
 pub(super) fn recvack(o: &Object<'_>) -> Result<Recvack, Wrong> {
-    Ok(Recvack { flags: header(o)?, message_id: message_id(o).ok_or(Wrong("messageId"))?, message_seq: required(o, "messageSeq")? })
+    Ok(Recvack {
+        flags: header(o)?,
+        message_id: message_id(o).ok_or(Wrong("messageId"))?,
+        message_seq: required(o, "messageSeq")?,
+    })
 }
 
 pub(super) fn disconnect(o: &Object<'_>) -> Result<Disconnect, Wrong> {
@@ -118,7 +122,8 @@ fn nested<'a>(o: &Object<'a>, key: &'static str) -> Result<Option<Object<'a>>, W
     }
 }
 
-/// Reads a payload: a base64 string, an object (its compact JSON text is the payload), or an array of byte values (client.md §14.7).
+/// Reads a payload: a base64 string, an object (its compact JSON text is the payload), or an array of byte values
+/// (client.md §14.7).
 fn payload(raw: &RawValue) -> Option<Vec<u8>> {
     let text = raw.get();
     match text.as_bytes().first()? {

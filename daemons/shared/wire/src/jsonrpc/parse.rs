@@ -39,7 +39,8 @@ pub struct Request {
     pub id: Option<Id>,
     /// Method and params.
     pub method: Method,
-    /// [`Dialect::Both`] if a key was found only in snake_case. The dialect of the `connect` request applies to the whole connection.
+    /// [`Dialect::Both`] if a key was found only in snake_case. The dialect of the `connect` request applies to the
+    /// whole connection.
     pub dialect: Dialect,
 }
 
@@ -61,8 +62,8 @@ pub struct RpcError {
 ///
 /// # Errors
 ///
-/// The error to send to the client. It is not sent if the text was a notification. If the client has not logged in yet, the caller must then close
-/// the connection.
+/// The error to send to the client. It is not sent if the text was a notification. If the client has not logged in yet,
+/// the caller must then close the connection.
 pub fn parse(text: &[u8]) -> Result<Request, RpcError> {
     let refuse = |code, message| RpcError { id: None, code, message, notification: false };
     if text.len() > JSON_BYTES_MAX {
@@ -84,16 +85,20 @@ pub fn parse(text: &[u8]) -> Result<Request, RpcError> {
     let method = envelope.get("method").and_then(|raw| serde_json::from_str::<String>(raw.get()).ok());
     let method = method.ok_or_else(|| refuse(ErrorCode::InvalidRequest, "method missing"))?;
     let read = read(&method, &envelope, id.is_some());
-    let (method, dialect) = read.map_err(|(code, message)| RpcError { notification: id.is_none(), ..refuse(code, message) })?;
+    let (method, dialect) =
+        read.map_err(|(code, message)| RpcError { notification: id.is_none(), ..refuse(code, message) })?;
     Ok(Request { id, method, dialect })
 }
 
-/// Returns the error for a text that is not an object, or has too many members. If the whole text is valid JSON, this is an invalid request.
-/// Otherwise, as for `[1`, it is a parse error.
+/// Returns the error for a text that is not an object, or has too many members. If the whole text is valid JSON, this
+/// is an invalid request. Otherwise, as for `[1`, it is a parse error.
 fn refuse_data(text: &str) -> RpcError {
     let whole = serde_json::from_str::<&RawValue>(text).is_ok();
-    let (code, message) =
-        if whole { (ErrorCode::InvalidRequest, "not an object of a reasonable size") } else { (ErrorCode::Parse, "parse error") };
+    let (code, message) = if whole {
+        (ErrorCode::InvalidRequest, "not an object of a reasonable size")
+    } else {
+        (ErrorCode::Parse, "parse error")
+    };
     RpcError { id: None, code, message, notification: false }
 }
 
@@ -119,9 +124,10 @@ fn read(method: &str, envelope: &Object<'_>, has_id: bool) -> Result<(Method, Di
     };
     match method {
         // A `disconnect` may have no params.
-        "disconnect" if envelope.get("params").is_none() => {
-            Ok((Method::Disconnect(Disconnect { reason: wk_types::Reason::UNKNOWN, text: String::new() }), Dialect::Camel))
-        }
+        "disconnect" if envelope.get("params").is_none() => Ok((
+            Method::Disconnect(Disconnect { reason: wk_types::Reason::UNKNOWN, text: String::new() }),
+            Dialect::Camel,
+        )),
         "connect" => with(&|o| params::connect(o).map(Method::Connect)),
         "send" => with(&|o| params::send(o).map(Method::Send)),
         "recvack" => with(&|o| params::recvack(o).map(Method::Recvack)),

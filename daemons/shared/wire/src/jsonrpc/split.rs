@@ -1,5 +1,5 @@
-//! Finds JSON texts (complete top-level values) in a byte stream, without allocating (client.md §14.1). It skips white space between texts, and
-//! ignores brackets inside strings.
+//! Finds JSON texts (complete top-level values) in a byte stream, without allocating (client.md §14.1). It skips white
+//! space between texts, and ignores brackets inside strings.
 
 use crate::detect::is_space;
 
@@ -25,8 +25,8 @@ pub enum SplitError {
 
 /// Splitter that remembers its position, so that each byte is read once even if a text arrives in many pieces.
 ///
-/// A text is an object or an array. An array is not a valid request, but the splitter finds its end, so the connection can continue after an error
-/// answer.
+/// A text is an object or an array. An array is not a valid request, but the splitter finds its end, so the connection
+/// can continue after an error answer.
 #[derive(Debug, Clone)]
 pub struct Splitter {
     bytes_max: usize,
@@ -48,8 +48,8 @@ impl Splitter {
 
     /// Returns the first text of `buf`, or `None` while it is incomplete.
     ///
-    /// After a call that returned `None`, `buf` must begin with the same bytes at the next call. After a text was returned, the caller removes
-    /// `text.end` bytes from the front, and the next call begins with a new text.
+    /// After a call that returned `None`, `buf` must begin with the same bytes at the next call. After a text was
+    /// returned, the caller removes `text.end` bytes from the front, and the next call begins with a new text.
     ///
     /// # Errors
     ///
@@ -67,8 +67,8 @@ impl Splitter {
         if window.len() >= self.bytes_max { Err(SplitError::OverLimit(self.bytes_max)) } else { Ok(None) }
     }
 
-    /// Returns the number of white-space bytes at the front of the buffer, or 0 if a text has begun. The caller must remove these bytes before the
-    /// next call of [`Splitter::next`].
+    /// Returns the number of white-space bytes at the front of the buffer, or 0 if a text has begun. The caller must
+    /// remove these bytes before the next call of [`Splitter::next`].
     pub fn drain_space(&mut self) -> usize {
         if self.start.is_some() { 0 } else { std::mem::take(&mut self.at) }
     }

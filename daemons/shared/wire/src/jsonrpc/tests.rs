@@ -38,7 +38,9 @@ fn splitter_is_bounded() {
 #[test]
 fn a_topic_needs_its_setting() {
     for (setting, topic) in [("", ""), (r#","setting":{"topic":false}"#, ""), (r#","setting":{"topic":true}"#, "t")] {
-        let text = format!(r#"{{"method":"send","params":{{"channelId":"a","channelType":1,"payload":"aGk=","topic":"t"{setting}}}}}"#);
+        let text = format!(
+            r#"{{"method":"send","params":{{"channelId":"a","channelType":1,"payload":"aGk=","topic":"t"{setting}}}}}"#
+        );
         let Method::Send(send) = parse(text.as_bytes()).unwrap().method else { panic!("not a send") };
         assert_eq!(send.topic, topic, "{setting}");
     }
@@ -60,8 +62,14 @@ fn refuses_with_the_right_code() {
         (r#"{"method":"connect","id":1,"params":{"token":"t"}}"#, (InvalidParams, true, false)),
         (r#"{"method":"connect","id":1,"params":{"uid":"u","deviceFlag":256}}"#, (InvalidParams, true, false)),
         (r#"{"method":"recvack","params":{}}"#, (InvalidParams, false, true)),
-        (r#"{"method":"send","id":1,"params":{"channelId":"a","channelType":1,"payload":[256]}}"#, (InvalidParams, true, false)),
-        (r#"{"method":"send","id":1,"params":{"channelId":"a","channelType":1,"payload":7}}"#, (InvalidParams, true, false)),
+        (
+            r#"{"method":"send","id":1,"params":{"channelId":"a","channelType":1,"payload":[256]}}"#,
+            (InvalidParams, true, false),
+        ),
+        (
+            r#"{"method":"send","id":1,"params":{"channelId":"a","channelType":1,"payload":7}}"#,
+            (InvalidParams, true, false),
+        ),
     ];
     for (text, expected) in cases {
         assert_eq!(code(text), expected, "{text}");
@@ -84,7 +92,9 @@ fn deep_nesting_is_refused_not_followed() {
 
 #[test]
 fn exact_key_wins_over_other_spellings() {
-    let request = parse(br#"{"method":"connect","id":1,"params":{"device_id":"s","DEVICEID":"c","deviceId":"x","uid":"u"}}"#).unwrap();
+    let request =
+        parse(br#"{"method":"connect","id":1,"params":{"device_id":"s","DEVICEID":"c","deviceId":"x","uid":"u"}}"#)
+            .unwrap();
     let Method::Connect(connect) = request.method else { panic!("not a connect") };
     assert_eq!((connect.device_id.as_str(), request.dialect), ("x", Dialect::Camel));
 }
@@ -92,7 +102,8 @@ fn exact_key_wins_over_other_spellings() {
 #[test]
 fn payload_forms() {
     let payload = |json: &str| {
-        let text = format!(r#"{{"method":"send","id":1,"params":{{"channelId":"a","channelType":2,"payload":{json}}}}}"#);
+        let text =
+            format!(r#"{{"method":"send","id":1,"params":{{"channelId":"a","channelType":2,"payload":{json}}}}}"#);
         let Method::Send(send) = parse(text.as_bytes()).unwrap().method else { panic!("not a send") };
         assert_eq!(send.channel_type, ChannelType::GROUP);
         String::from_utf8(send.payload).unwrap()

@@ -38,7 +38,10 @@ fn remaining_lengths() {
     for vector in list(&vectors, "varint") {
         let length = text(vector, "hex");
         let head = head(length).unwrap().unwrap();
-        assert_eq!((head.kind, head.body_len, head.head_len), (FrameType::Send, number(vector, "value"), 1 + length.len() / 2));
+        assert_eq!(
+            (head.kind, head.body_len, head.head_len),
+            (FrameType::Send, number(vector, "value"), 1 + length.len() / 2)
+        );
     }
     for vector in list(&vectors, "varint_bad") {
         let result = head(text(vector, "hex"));

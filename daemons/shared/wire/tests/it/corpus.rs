@@ -44,8 +44,10 @@ impl Random {
 }
 
 fn replay(target: &str, check: fn(&[u8])) {
-    let mut paths: Vec<_> =
-        std::fs::read_dir(crate_dir().join("fuzz/corpus").join(target)).unwrap().map(|entry| entry.unwrap().path()).collect();
+    let mut paths: Vec<_> = std::fs::read_dir(crate_dir().join("fuzz/corpus").join(target))
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
+        .collect();
     paths.sort();
     let corpus: Vec<_> = paths.iter().map(|path| std::fs::read(path).unwrap()).collect();
     assert!(corpus.len() >= 8, "the corpus of {target} is missing");

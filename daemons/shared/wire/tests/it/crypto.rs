@@ -4,7 +4,10 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use wk_types::{ChannelType, Reason};
 use wk_wire::crypto::{KeyError, KeyPair, PayloadError, Salt, SessionKeys, accept, agree, random_msg_no, sealed_len};
-use wk_wire::{ClientFrame, Flags, RecvRef, SendRef, ServerFrame, Setting, StreamRef, Version, decode_client, decode_server, encode};
+use wk_wire::{
+    ClientFrame, Flags, RecvRef, SendRef, ServerFrame, Setting, StreamRef, Version, decode_client, decode_server,
+    encode,
+};
 
 use crate::fixture::*;
 
@@ -79,7 +82,9 @@ fn large_frames_are_byte_exact() {
     for entry in list(&vectors, "large") {
         let keys = session(&vectors, text(entry, "session"));
         let recipe = &entry["plain"];
-        let plain = [text(recipe, "prefix"), &text(recipe, "repeat").repeat(number(recipe, "count")), text(recipe, "suffix")].concat();
+        let plain =
+            [text(recipe, "prefix"), &text(recipe, "repeat").repeat(number(recipe, "count")), text(recipe, "suffix")]
+                .concat();
         let send = SendRef {
             flags: Flags::RED_DOT,
             setting: Setting::NONE,
@@ -99,7 +104,9 @@ fn large_frames_are_byte_exact() {
         assert_eq!(to_hex(&bytes[..5]), text(entry, "first_bytes_hex"));
         assert_eq!(to_hex(&Sha256::digest(&bytes)), text(entry, "sha256_of_frame"));
         let frame = wk_wire::Frame::next(&bytes, wk_wire::limits::BODY_BYTES_MAX).unwrap().unwrap();
-        let Ok(ClientFrame::Send(send)) = decode_client(&frame.head, frame.body, version(entry)) else { panic!("not a send") };
+        let Ok(ClientFrame::Send(send)) = decode_client(&frame.head, frame.body, version(entry)) else {
+            panic!("not a send")
+        };
         assert_eq!(send.msg_key, text(entry, "msgKey"));
         assert_eq!(send.payload.len(), number::<usize>(entry, "payload_bytes_on_wire"));
         let mut opened = Vec::new();

@@ -6,8 +6,8 @@ use serde_json::Value;
 use wk_types::{ChannelType, DeviceFlag, Reason};
 use wk_wire::crypto::{KeyPair, Salt, SessionKeys, agree};
 use wk_wire::{
-    ClientFrame, Connack, Connect, Disconnect, Event, Flags, Frame, RecvRef, Recvack, SendRef, Sendack, ServerFrame, Setting, StreamRef,
-    Sub, SubAction, Suback, Version, encode,
+    ClientFrame, Connack, Connect, Disconnect, Event, Flags, Frame, RecvRef, Recvack, SendRef, Sendack, ServerFrame,
+    Setting, StreamRef, Sub, SubAction, Suback, Version, encode,
 };
 
 pub(crate) fn crate_dir() -> &'static Path {
@@ -180,9 +180,11 @@ impl<'v> Fixture<'v> {
                 client_key: self.s("clientKey").into(),
             }),
             "SEND" => ClientFrame::Send(self.send()),
-            "RECVACK" => {
-                ClientFrame::Recvack(Recvack { flags: self.flags(), message_id: self.n("messageId"), message_seq: self.n("messageSeq") })
-            }
+            "RECVACK" => ClientFrame::Recvack(Recvack {
+                flags: self.flags(),
+                message_id: self.n("messageId"),
+                message_seq: self.n("messageSeq"),
+            }),
             "PING" => ClientFrame::Ping,
             "DISCONNECT" => ClientFrame::Disconnect(self.disconnect()),
             "SUB" => ClientFrame::Sub(Sub {

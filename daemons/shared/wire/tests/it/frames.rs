@@ -74,7 +74,8 @@ fn a_cut_body_is_an_error_and_never_a_frame() {
         for vector in list(&vectors, "frames") {
             // Skip frames that can still be valid when truncated. SEND, RECV and EVENT end with a payload of any length, and the last field of a
             // version 6 SENDACK is optional.
-            if ["SEND", "RECV", "EVENT"].contains(&text(vector, "type")) || text(vector, "id").starts_with("sendack-v6") {
+            if ["SEND", "RECV", "EVENT"].contains(&text(vector, "type")) || text(vector, "id").starts_with("sendack-v6")
+            {
                 continue;
             }
             let fixture = Fixture::new(vector);

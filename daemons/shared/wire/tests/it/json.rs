@@ -22,7 +22,11 @@ fn check_reference(id: &str, method: &Method, expected: &Value) {
     let flags = Fixture::new(&json!({ "flags": expected["flags"], "fields": {} })).flags();
     match method {
         Method::Connect(x) => {
-            assert_eq!((x.uid.as_str(), x.token.as_str(), x.version), (text(expected, "uid"), text(expected, "token"), 5), "{id}");
+            assert_eq!(
+                (x.uid.as_str(), x.token.as_str(), x.version),
+                (text(expected, "uid"), text(expected, "token"), 5),
+                "{id}"
+            );
             if id != "connect-snake" {
                 assert_eq!(x.device_id, text(expected, "deviceId"), "{id}");
                 assert_eq!(x.device_flag, DeviceFlag(number(expected, "deviceFlag")), "{id}");
@@ -31,8 +35,16 @@ fn check_reference(id: &str, method: &Method, expected: &Value) {
         }
         Method::Send(x) => {
             assert_eq!((x.flags, x.setting), (flags, Setting::from_byte(number(expected, "setting"))), "{id}");
-            assert_eq!((x.channel_id.as_str(), x.topic.as_str()), (text(expected, "channelId"), text(expected, "topic")), "{id}");
-            assert_eq!((x.channel_type, x.expire), (ChannelType(number(expected, "channelType")), number(expected, "expire")), "{id}");
+            assert_eq!(
+                (x.channel_id.as_str(), x.topic.as_str()),
+                (text(expected, "channelId"), text(expected, "topic")),
+                "{id}"
+            );
+            assert_eq!(
+                (x.channel_type, x.expire),
+                (ChannelType(number(expected, "channelType")), number(expected, "expire")),
+                "{id}"
+            );
             let made_up = text(expected, "clientMsgNo") == "GENERATED-UUID";
             assert_eq!(x.client_msg_no, if made_up { "" } else { text(expected, "clientMsgNo") }, "{id}");
             assert_eq!(to_hex(&x.payload), text(expected, "payload"), "{id}");
@@ -81,7 +93,10 @@ fn requests_that_only_we_accept() {
     let Method::Send(send) = request("send-object-payload").method else { panic!("not a send") };
     assert_eq!(send.payload, br#"{"type":1,"content":"hi"}"#);
     let Method::Send(snake) = request("send-snake").method else { panic!("not a send") };
-    assert_eq!((snake.channel_id.as_str(), snake.channel_type, snake.client_msg_no.as_str()), ("bob", ChannelType::PERSON, "m-5"));
+    assert_eq!(
+        (snake.channel_id.as_str(), snake.channel_type, snake.client_msg_no.as_str()),
+        ("bob", ChannelType::PERSON, "m-5")
+    );
     let Method::Connect(connect) = request("connect-snake").method else { panic!("not a connect") };
     assert_eq!((connect.device_id.as_str(), connect.client_timestamp), ("a1", 1_700_000_000_123));
     assert_eq!(request("ping-numeric-id").id.unwrap().as_json(), "7");
@@ -89,7 +104,10 @@ fn requests_that_only_we_accept() {
     assert_eq!(request("unknown-notification").method, Method::Unknown);
     assert_eq!(split(text(&entry("truncated"), "text").as_bytes(), JSON_BYTES_MAX), Ok(None));
     let Method::Subscribe(sub) = request("subscribe").method else { panic!("not a subscribe") };
-    assert_eq!((sub.sub_no.as_str(), sub.channel_id.as_str(), sub.channel_type, sub.action.0), ("n1", "stock", ChannelType::DATA, 0));
+    assert_eq!(
+        (sub.sub_no.as_str(), sub.channel_id.as_str(), sub.channel_type, sub.action.0),
+        ("n1", "stock", ChannelType::DATA, 0)
+    );
     let Method::Unsubscribe(sub) = request("unsubscribe").method else { panic!("not an unsubscribe") };
     assert_eq!(sub.action.0, 1);
 }
@@ -102,7 +120,9 @@ fn answers_and_notices_are_as_specified() {
         for dialect in [Dialect::Camel, Dialect::Both] {
             let mut out = Vec::new();
             match text(vector, "frame") {
-                "CONNACK" if fixture.connack().reason.is_success() => results::connect(&mut out, &id, &fixture.connack(), dialect),
+                "CONNACK" if fixture.connack().reason.is_success() => {
+                    results::connect(&mut out, &id, &fixture.connack(), dialect)
+                }
                 "CONNACK" => results::refused(&mut out, Some(&id), fixture.connack().reason),
                 "SENDACK" => results::send(&mut out, &id, &fixture.sendack(), dialect),
                 "PONG" => results::pong(&mut out, &id),
@@ -135,8 +155,10 @@ fn drop_snake_case(value: &mut Value) {
     let camel = members.clone();
     members.retain(|key, _| !key.contains('_'));
     for key in members.keys().filter(|key| key.bytes().any(|byte| byte.is_ascii_uppercase())) {
-        let snake: String =
-            key.chars().flat_map(|c| c.is_ascii_uppercase().then_some('_').into_iter().chain([c.to_ascii_lowercase()])).collect();
+        let snake: String = key
+            .chars()
+            .flat_map(|c| c.is_ascii_uppercase().then_some('_').into_iter().chain([c.to_ascii_lowercase()]))
+            .collect();
         assert!(camel.contains_key(&snake), "{key} has no {snake}");
     }
 }
@@ -152,8 +174,7 @@ fn subscription_and_error_answers() {
         reason: Reason::SUCCESS,
     };
     results::subscription(&mut out, &Id::string("u"), &ack, Dialect::Camel);
-    let expected =
-        r#"{"jsonrpc":"2.0","id":"u","result":{"subNo":"n1","channelId":"stock\u0001","channelType":7,"action":0,"reasonCode":1}}"#;
+    let expected = r#"{"jsonrpc":"2.0","id":"u","result":{"subNo":"n1","channelId":"stock\u0001","channelType":7,"action":0,"reasonCode":1}}"#;
     assert_eq!(String::from_utf8(out).unwrap(), expected);
     let mut out = Vec::new();
     assert!(results::rpc_error(&mut out, &parse(b"{").unwrap_err()));

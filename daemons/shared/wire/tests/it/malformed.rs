@@ -99,7 +99,10 @@ fn proxy_headers() {
         let expected = match (ours["wait"] == true, ours["consumed"].as_u64()) {
             (true, _) => Proxy::NeedMore,
             (_, Some(0)) => Proxy::Absent,
-            _ => Proxy::Header { consumed: number(ours, "consumed"), source: ours["addr"].as_str().map(|addr| addr.parse().unwrap()) },
+            _ => Proxy::Header {
+                consumed: number(ours, "consumed"),
+                source: ours["addr"].as_str().map(|addr| addr.parse().unwrap()),
+            },
         };
         assert_eq!(result, expected, "{}", text(vector, "id"));
     }

@@ -7,8 +7,8 @@ use wk_wire::detect::{Options, ProxyMode, detect};
 use wk_wire::frame::split;
 use wk_wire::jsonrpc::{self, Splitter};
 use wk_wire::{
-    ClientFrame, Connack, Connect, Disconnect, Event, Flags, RecvRef, Recvack, SendRef, Sendack, ServerFrame, Setting, StreamRef, Sub,
-    SubAction, Suback, Version, decode_client, decode_server, encode, proxy,
+    ClientFrame, Connack, Connect, Disconnect, Event, Flags, RecvRef, Recvack, SendRef, Sendack, ServerFrame, Setting,
+    StreamRef, Sub, SubAction, Suback, Version, decode_client, decode_server, encode, proxy,
 };
 
 use crate::fixture::{encode_client, encode_server, whole};

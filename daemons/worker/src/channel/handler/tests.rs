@@ -159,8 +159,13 @@ impl FakeCluster {
         match query.of.as_ref().expect("a query") {
             Of::Row(key) => {
                 let is_banned = |suffix: &str| self.rows.contains(&format!("ban {}{suffix}", key.id));
-                let temporary_ban = is_banned(" for 1 s").then(|| pb::Bar { until_ms: NOW.unix_ms + 1_000, ..Default::default() });
-                let row = pb::ChannelInfoRow { ban: is_banned("") || temporary_ban.is_some(), banned: temporary_ban, ..Default::default() };
+                let temporary_ban =
+                    is_banned(" for 1 s").then(|| pb::Bar { until_ms: NOW.unix_ms + 1_000, ..Default::default() });
+                let row = pb::ChannelInfoRow {
+                    ban: is_banned("") || temporary_ban.is_some(),
+                    banned: temporary_ban,
+                    ..Default::default()
+                };
                 pb::Answer { value: Some(row.encode_to_vec()), ..Default::default() }
             }
             Of::Contains(key) => {
@@ -180,7 +185,10 @@ impl FakeCluster {
             }
             Of::Conversation(key) => {
                 let row = self.conversations.get(&(key.uid.clone(), key.channel.clone().expect("a channel").id));
-                pb::Answer { conversation: row.map(|kinds| pb::Conversation { kinds: *kinds, ..Default::default() }), ..Default::default() }
+                pb::Answer {
+                    conversation: row.map(|kinds| pb::Conversation { kinds: *kinds, ..Default::default() }),
+                    ..Default::default()
+                }
             }
             other => unreachable!("{other:?}"),
         }
@@ -238,8 +246,13 @@ impl Fixture {
 
     /// A worker that is about to activate all buckets.
     fn with_closed_buckets(rules: Rules) -> Self {
-        let mut fixture =
-            Self { worker: ChannelWorker::new(rules), out: FakeOutput::default(), cluster: FakeCluster::default(), position: 0, now: NOW };
+        let mut fixture = Self {
+            worker: ChannelWorker::new(rules),
+            out: FakeOutput::default(),
+            cluster: FakeCluster::default(),
+            position: 0,
+            now: NOW,
+        };
         fixture.worker.distribution.on_table(&ownership::table("worker.push", &[0], &[], false));
         fixture.worker.set_system_uids(vec!["robot".into()]);
         assert!(fixture.worker.set_owned(|_| true, &mut fixture.out));
@@ -254,20 +267,39 @@ impl Fixture {
     fn send_with(&mut self, id: i64, target: Target<'_>, from: &str, flags: u8, replay: bool) -> &mut Self {
         self.position += 1;
         let body = self.encode_send(id, target, from, |send| send.message.flags = flags);
-        let delivery = Delivery { position: self.position, kind: Kind::ChannelSend, replay, bucket: Bucket::default(), body };
+        let delivery =
+            Delivery { position: self.position, kind: Kind::ChannelSend, replay, bucket: Bucket::default(), body };
         self.worker.on_item(user_worker(), delivery, self.now, &mut self.out);
         self
     }
 
     /// Sends a message after `modify` has modified it.
-    fn send_modified<'a>(&mut self, id: i64, target: Target<'a>, from: &'a str, modify: impl FnOnce(&mut ChannelSend<'a>)) {
+    fn send_modified<'a>(
+        &mut self,
+        id: i64,
+        target: Target<'a>,
+        from: &'a str,
+        modify: impl FnOnce(&mut ChannelSend<'a>),
+    ) {
         self.position += 1;
         let body = self.encode_send(id, target, from, modify);
-        let delivery = Delivery { position: self.position, kind: Kind::ChannelSend, replay: false, bucket: Bucket::default(), body };
+        let delivery = Delivery {
+            position: self.position,
+            kind: Kind::ChannelSend,
+            replay: false,
+            bucket: Bucket::default(),
+            body,
+        };
         self.worker.on_item(user_worker(), delivery, self.now, &mut self.out);
     }
 
-    fn encode_send<'a>(&self, id: i64, target: Target<'a>, from: &'a str, modify: impl FnOnce(&mut ChannelSend<'a>)) -> Bytes {
+    fn encode_send<'a>(
+        &self,
+        id: i64,
+        target: Target<'a>,
+        from: &'a str,
+        modify: impl FnOnce(&mut ChannelSend<'a>),
+    ) -> Bytes {
         let (channel, kind) = target;
         let conn = if from == "api" { ConnId::NONE } else { ConnId::new(NodeId(1), 0, 1) };
         let message = Message {

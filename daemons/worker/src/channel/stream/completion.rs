@@ -1,8 +1,8 @@
 //! Writes the whole text of a stream into its message, so that phones, lists of conversations and searches have it
 //! (`docs/protocol/semantics.md` §13.7).
 //!
-//! INVARIANT: the text is written before the end of the stream is stored. After a crash, the end is handled again, which also writes the text again.
-//! If somebody else has edited the message, that edit is not overwritten.
+//! INVARIANT: the text is written before the end of the stream is stored. After a crash, the end is handled again,
+//! which also writes the text again. If somebody else has edited the message, that edit is not overwritten.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -47,7 +47,8 @@ pub struct CompletedMessage {
     pub message: Bytes,
 }
 
-/// Whether this is a stream message whose text is written into `content`. Clients without support for EVENTs get such a message only at its end.
+/// Whether this is a stream message whose text is written into `content`. Clients without support for EVENTs get such a
+/// message only at its end.
 #[must_use]
 pub fn is_streaming_message(message: &Message<'_>) -> bool {
     let is_stream = Setting::from_byte(message.setting).stream() && !message.client_msg_no.is_empty();
@@ -55,17 +56,22 @@ pub fn is_streaming_message(message: &Message<'_>) -> bool {
     is_stream && message.flags & Flags::SYNC_ONCE.get() == 0 && split_at_content(message.payload).is_some()
 }
 
-/// Writes the text of a stream into its message. `None`: there is no message, [`is_streaming_message`] is false for it, or it has failed before its first word.
+/// Writes the text of a stream into its message. `None`: there is no message, [`is_streaming_message`] is false for it,
+/// or it has failed before its first word.
 ///
 /// # Errors
 /// [`CallError`] that a retry may fix. The end of the stream waits for the retry.
-pub async fn complete_message(cluster: &ClusterDataClient, stream_end: &StreamEnd) -> Result<Option<CompletedMessage>, CallError> {
+pub async fn complete_message(
+    cluster: &ClusterDataClient,
+    stream_end: &StreamEnd,
+) -> Result<Option<CompletedMessage>, CallError> {
     if cluster.feature_level() < EDITS {
         return Ok(None);
     }
     match write_text(cluster, stream_end).await {
         Err(err) if !err.is_retryable() && err.code() != Code::DiskFull => {
-            tracing::warn!(%err, client_msg_no = stream_end.stream.client_msg_no, "message of a stream keeps its first text");
+            tracing::warn!(%err, client_msg_no = stream_end.stream.client_msg_no,
+                "message of a stream keeps its first text");
             Ok(None)
         }
         result => result,
@@ -86,9 +92,11 @@ async fn write_text(
         change: pb::MessageChange::StreamEnd.into(),
     };
     // Webhooks report the end of a stream also if its message does not change.
-    let record_end = async || if cluster.feature_level() < CHANGES { Ok(()) } else { cluster.edit(edit(0, &[])).await.map(drop) };
+    let record_end =
+        async || if cluster.feature_level() < CHANGES { Ok(()) } else { cluster.edit(edit(0, &[])).await.map(drop) };
     for _ in 0..EDIT_ATTEMPTS_MAX {
-        let request = pb::ReadRequest { channel: stream.channel.clone(), first: seq, last: seq, limit: 1, newest: true };
+        let request =
+            pb::ReadRequest { channel: stream.channel.clone(), first: seq, last: seq, limit: 1, newest: true };
         let page = cluster.read(request).await?;
         let stored = StoredMessage::read_all(&page.records).map_err(|_| CallError::Mismatch)?;
         let Some(&StoredMessage { timestamp_s, message, last_edit, .. }) = stored.first() else { return Ok(None) };
@@ -105,7 +113,8 @@ async fn write_text(
         let payload = replace_content(message.payload, text);
         let new_payload = payload.as_deref().filter(|payload| *payload != message.payload);
         if version > 0 {
-            // Repeat the last edit, which changes nothing. The response shows whether the node itself made it, and not a backend.
+            // Repeat the last edit, which changes nothing. The response shows whether the node itself made it, and not
+            // a backend.
             let last_edit = cluster.edit(edit(version - 1, message.payload)).await?;
             let own_edit = Some(&last_edit).filter(|last_edit| last_edit.result() == EditResult::Done);
             if own_edit.is_none() || new_payload.is_none() {
@@ -127,7 +136,10 @@ async fn write_text(
 }
 
 /// Id and sequence of the message with which `/message/send` started this stream. `None`: there is none.
-async fn find_message(cluster: &ClusterDataClient, stream: &pb::EventsOf) -> Result<Option<(MessageId, u64)>, CallError> {
+async fn find_message(
+    cluster: &ClusterDataClient,
+    stream: &pb::EventsOf,
+) -> Result<Option<(MessageId, u64)>, CallError> {
     let row = lookup(cluster, Of::Row(pb::StreamRow::key(&stream.client_msg_no))).await?;
     let row = row.value.and_then(|value| pb::StreamRow::decode(&*value).ok());
     let Some(row) = row.filter(|row| row.message_id != 0) else { return Ok(None) };
@@ -136,15 +148,23 @@ async fn find_message(cluster: &ClusterDataClient, stream: &pb::EventsOf) -> Res
     }
     // Search by `client_msg_no`, because the index by id contains only messages without one.
     let pb::StreamRow { channel, from_uid, message_id, .. } = row;
-    let key = pb::StoredKey { channel, message_id, from_uid, client_msg_no: stream.client_msg_no.clone(), payload: None };
+    let key =
+        pb::StoredKey { channel, message_id, from_uid, client_msg_no: stream.client_msg_no.clone(), payload: None };
     let seq = lookup(cluster, Of::Stored(key)).await?.number;
     Ok((seq > 0).then_some((message_id, seq)))
 }
 
-/// Searches the channel for the message. That is needed when a later stream in another channel has the same `client_msg_no`, and has replaced the row.
-async fn find_by_client_msg_no(cluster: &ClusterDataClient, stream: &pb::EventsOf) -> Result<Option<(MessageId, u64)>, CallError> {
-    let request =
-        pb::FindRequest { channel: stream.channel.clone(), client_msg_nos: vec![stream.client_msg_no.clone()], ..Default::default() };
+/// Searches the channel for the message. That is needed when a later stream in another channel has the same
+/// `client_msg_no`, and has replaced the row.
+async fn find_by_client_msg_no(
+    cluster: &ClusterDataClient,
+    stream: &pb::EventsOf,
+) -> Result<Option<(MessageId, u64)>, CallError> {
+    let request = pb::FindRequest {
+        channel: stream.channel.clone(),
+        client_msg_nos: vec![stream.client_msg_no.clone()],
+        ..Default::default()
+    };
     let found = cluster.find(request).await?;
     let stored = StoredMessage::read_all(&found.records).map_err(|_| CallError::Mismatch)?;
     let backend_message = stored.iter().find(|stored| stored.message.client_seq == 0);
@@ -162,8 +182,8 @@ fn encode_notice(stream: &pb::EventsOf, message_id: MessageId, message_seq: u64,
     let is_one_to_one = matches!(channel_type, ChannelType::PERSON | ChannelType::AGENT);
     Encoder::default().encode(&EditNotice {
         updated_at_ms: reply.time_ms,
-        // In groups, leave out the id. This is usually the newest message of the channel, and each client that recognizes it by the id would read its
-        // whole list of conversations again.
+        // In groups, leave out the id. This is usually the newest message of the channel, and each client that
+        // recognizes it by the id would read its whole list of conversations again.
         message_id: if is_one_to_one { message_id } else { 0 },
         message_seq,
         version: reply.version,
@@ -173,8 +193,8 @@ fn encode_notice(stream: &pb::EventsOf, message_id: MessageId, message_seq: u64,
     })
 }
 
-/// Payload with this text as its `content`, and otherwise unchanged. `None`: the text is empty, the payload has no string `content`, or the result is
-/// too large.
+/// Payload with this text as its `content`, and otherwise unchanged. `None`: the text is empty, the payload has no
+/// string `content`, or the result is too large.
 fn replace_content(payload: &[u8], text: &str) -> Option<Vec<u8>> {
     let (before, after) = split_at_content(payload).filter(|_| !text.is_empty())?;
     let payload = format!("{before}{}{after}", Value::from(text));
@@ -186,7 +206,8 @@ fn has_content(payload: &[u8]) -> bool {
     split_at_content(payload).is_some_and(|(before, after)| before.len() + after.len() + 2 < payload.len())
 }
 
-/// Parts of a payload before and after the text of its `content`. `None`: the payload is not a JSON object whose `content` is a string.
+/// Parts of a payload before and after the text of its `content`. `None`: the payload is not a JSON object whose
+/// `content` is a string.
 fn split_at_content(payload: &[u8]) -> Option<(&str, &str)> {
     #[derive(Deserialize)]
     struct Payload<'a> {
@@ -206,8 +227,9 @@ mod tests {
 
     #[test]
     fn replaces_only_the_content_field() {
-        let replace =
-            |payload: &str| replace_content(payload.as_bytes(), "a \"b\"\n你").map(|payload| String::from_utf8(payload).expect("JSON"));
+        let replace = |payload: &str| {
+            replace_content(payload.as_bytes(), "a \"b\"\n你").map(|payload| String::from_utf8(payload).expect("JSON"))
+        };
         let changed = [
             (r#"{"type":1,"content":""}"#, r#"{"type":1,"content":"a \"b\"\n你"}"#),
             (
@@ -218,8 +240,15 @@ mod tests {
         for (payload, expected) in changed {
             assert_eq!(replace(payload).as_deref(), Some(expected));
         }
-        let unsupported =
-            ["thinking", "{}", r#"{"content":1}"#, r#"{"content":{"a":"b"}}"#, r#"["text"]"#, r#"{"content":"a","content":"b"}"#, "\u{1}"];
+        let unsupported = [
+            "thinking",
+            "{}",
+            r#"{"content":1}"#,
+            r#"{"content":{"a":"b"}}"#,
+            r#"["text"]"#,
+            r#"{"content":"a","content":"b"}"#,
+            "\u{1}",
+        ];
         for payload in unsupported {
             assert_eq!(replace(payload), None, "{payload}");
         }

@@ -59,7 +59,8 @@ mod tests {
     fn encodes_fields_in_protocol_order() {
         let mut delta = event(1, "stream.delta", r#"{"kind": "text", "delta": "你"}"#);
         let row = EventKey { seq: 2, status: EventStatus::Open.into(), ..EventKey::default() };
-        let encode_str = |event: &Event<'_>, row| String::from_utf8(encode(event, "bot", 7, row)).expect("JSON is UTF-8");
+        let encode_str =
+            |event: &Event<'_>, row| String::from_utf8(encode(event, "bot", 7, row)).expect("JSON is UTF-8");
         assert_eq!(
             encode_str(&delta, Some(&row)),
             r#"{"client_msg_no":"no","channel_id":"g","channel_type":2,"from_uid":"bot","message_id":7,"message_idstr":"7","event_key":"main","msg_event_seq":2,"stream_status":"open","payload":{"kind": "text", "delta": "你"}}"#

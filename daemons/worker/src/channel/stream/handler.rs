@@ -35,9 +35,16 @@ pub trait Output {
     fn complete_message(&mut self, stream: usize, stream_end: StreamEnd);
     /// Sends one save request to the cluster. [`Streams::on_save_reply`] gets the result.
     fn save_streams(&mut self, request_id: usize, commands: Vec<pb::Command>);
-    /// Sends a stream message with its complete text to the clients that have not got it yet, and notifies the others of the edit. `sender_channel_id` is the
-    /// channel id as the backend wrote it, if it cannot be derived from the internal id. Settles the item when the clients have the message.
-    fn send_completed(&mut self, channel: &ChannelKey, sender_channel_id: &str, completed: CompletedMessage, origin: Origin);
+    /// Sends a stream message with its complete text to the clients that have not got it yet, and notifies the others
+    /// of the edit. `sender_channel_id` is the channel id as the backend wrote it, if it cannot be derived from the
+    /// internal id. Settles the item when the clients have the message.
+    fn send_completed(
+        &mut self,
+        channel: &ChannelKey,
+        sender_channel_id: &str,
+        completed: CompletedMessage,
+        origin: Origin,
+    );
 }
 
 /// Counters for metrics.
@@ -118,7 +125,12 @@ impl Streams {
     }
 
     /// Current state of a stream; `None`: the stored state is current.
-    pub fn current_state(&self, channel_id: &str, channel_type: ChannelType, client_msg_no: &str) -> Option<pb::Events> {
+    pub fn current_state(
+        &self,
+        channel_id: &str,
+        channel_type: ChannelType,
+        client_msg_no: &str,
+    ) -> Option<pb::Events> {
         let index = self.indexes.get(&StreamKeyRef { channel_id, channel_type, client_msg_no })?;
         self.sessions.get(*index)?.current_state()
     }
@@ -146,7 +158,10 @@ impl Streams {
             return output.settle(origin);
         };
         if let Some(session) = self.sessions.get_mut(index) {
-            session.push(EventItem { origin, api, replay: delivery.replay, responded: false, body: delivery.body.clone() }, now.mono_ms);
+            session.push(
+                EventItem { origin, api, replay: delivery.replay, responded: false, body: delivery.body.clone() },
+                now.mono_ms,
+            );
         }
         self.mark_dirty(index);
     }
@@ -174,7 +189,10 @@ impl Streams {
     /// Makes the open streams of a channel read their stored state again, because their messages may have been deleted.
     pub fn on_messages_deleted(&mut self, deleted: &MessagesDeleted<'_>) {
         for (index, session) in &mut self.sessions {
-            if *session.channel.id == *deleted.channel_id && session.channel.kind == deleted.channel_type && !session.is_final() {
+            if *session.channel.id == *deleted.channel_id
+                && session.channel.kind == deleted.channel_type
+                && !session.is_final()
+            {
                 session.stale = true;
                 if !std::mem::replace(&mut session.dirty, true) {
                     self.dirty.push(index);

@@ -11,7 +11,10 @@ pub(super) fn delta_text(payload: &str) -> Option<String> {
         kind: String,
         delta: String,
     }
-    serde_json::from_str::<Text>(payload).ok().filter(|parsed| parsed.kind == "text" && !parsed.delta.is_empty()).map(|parsed| parsed.delta)
+    serde_json::from_str::<Text>(payload)
+        .ok()
+        .filter(|parsed| parsed.kind == "text" && !parsed.delta.is_empty())
+        .map(|parsed| parsed.delta)
 }
 
 /// Text of a snapshot `{"kind":"text","text":"…"}`. `None`: the snapshot has another form, or its text is empty.
@@ -100,7 +103,15 @@ mod tests {
         assert_eq!(parsed, EndFields { snapshot: Some(r#"{"a":[],"b":1}"#.into()), reason: 3, error: "gone".into() });
         let reason = |json: &str| parse_end(&format!(r#"{{"end_reason":{json}}}"#)).reason;
         assert_eq!(
-            [reason("\"3\""), reason("\"300\""), reason("\"x\""), reason("300"), reason("3.9"), reason("-1"), reason("true")],
+            [
+                reason("\"3\""),
+                reason("\"300\""),
+                reason("\"x\""),
+                reason("300"),
+                reason("3.9"),
+                reason("-1"),
+                reason("true")
+            ],
             [3, 255, 0, 44, 3, 255, 0]
         );
         assert_eq!(parse_end(r#"{"error":5}"#), EndFields::default());

@@ -43,8 +43,12 @@ impl Output for PoolOutput<'_> {
     }
 
     fn respond(&mut self, api: Sender, response: &EventDone<'_>) {
-        let item =
-            Outgoing { bucket: Bucket::default(), kind: Kind::EventDone, body: self.links.encode(response), keep: Keep::UntilReceived };
+        let item = Outgoing {
+            bucket: Bucket::default(),
+            kind: Kind::EventDone,
+            body: self.links.encode(response),
+            keep: Keep::UntilReceived,
+        };
         self.links.apis.push_to(api.place, item, 0);
     }
 
@@ -65,7 +69,13 @@ impl Output for PoolOutput<'_> {
         self.links.calls.push(Call::SaveStreams(request_id, commands));
     }
 
-    fn send_completed(&mut self, channel: &ChannelKey, sender_channel_id: &str, completed: CompletedMessage, origin: Origin) {
+    fn send_completed(
+        &mut self,
+        channel: &ChannelKey,
+        sender_channel_id: &str,
+        completed: CompletedMessage,
+        origin: Origin,
+    ) {
         if let Some(Err(err)) = completed.notice.map(|notice| self.worker.enqueue_edit_notice(notice, self.now)) {
             tracing::error!(%err, "the notice of an edit cannot be decoded");
         }
@@ -115,7 +125,9 @@ impl ChannelPool {
             Reply::MessageCompleted(stream, completed) => {
                 streams.on_completed(stream, completed, now, &mut PoolOutput { links, worker, now })
             }
-            Reply::StreamsSaved(request_id, saved) => streams.on_save_reply(request_id, saved, now, &mut PoolOutput { links, worker, now }),
+            Reply::StreamsSaved(request_id, saved) => {
+                streams.on_save_reply(request_id, saved, now, &mut PoolOutput { links, worker, now })
+            }
             other => tracing::error!(?other, "unexpected reply: it is not about streams"),
         }
     }
@@ -126,14 +138,16 @@ impl ChannelPool {
         streams.flush(now, &mut PoolOutput { links, worker, now });
     }
 
-    /// Applies a node table. While buckets move, every change is saved at once. After a move, streams of lost buckets are dropped.
+    /// Applies a node table. While buckets move, every change is saved at once. After a move, streams of lost buckets
+    /// are dropped.
     pub(in crate::channel) fn update_stream_ownership(&mut self, table: &Table) {
         let instance = self.caller.instance;
         self.streams.set_immediate_saves(table.is_pool_held(instance.daemon));
         self.streams.retain_owned(|bucket| table.owner(instance.daemon, bucket) == Some(instance.process_addr()));
     }
 
-    /// Current states of streams, in order, as many as fit into one response. A state without keys means that the stored one is current.
+    /// Current states of streams, in order, as many as fit into one response. A state without keys means that the
+    /// stored one is current.
     pub(in crate::channel) fn read_streams(&self, mut request_id: pb::EventsRequest) -> pb::EventsReply {
         let (mut reply, mut bytes) = (pb::EventsReply::default(), 0);
         for stream in std::mem::take(&mut request_id.of) {

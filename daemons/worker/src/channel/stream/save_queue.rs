@@ -1,5 +1,5 @@
-//! Decides when streams are saved. Changed streams are saved together, once a second. An event that needs a save to take effect is saved at
-//! once.
+//! Decides when streams are saved. Changed streams are saved together, once a second. An event that needs a save to
+//! take effect is saved at once.
 
 use std::collections::VecDeque;
 
@@ -25,8 +25,8 @@ pub(super) struct SaveQueue {
     next_batch: Vec<usize>,
     /// Streams whose save does not wait for a batch.
     due: VecDeque<usize>,
-    /// Streams that are ending. The text of each is written into its message before the stream is saved. `completions_in_flight`: number of these writes in
-    /// flight.
+    /// Streams that are ending. The text of each is written into its message before the stream is saved.
+    /// `completions_in_flight`: number of these writes in flight.
     to_complete: VecDeque<usize>,
     completions_in_flight: usize,
     /// Streams to process again at this time.
@@ -57,8 +57,8 @@ impl Streams {
         self.saves.immediate = enabled;
     }
 
-    /// Saves all changes without waiting for a batch, including changes that are queued behind a save in flight. Used when this process stops, and
-    /// when the api that would repeat these events may be gone.
+    /// Saves all changes without waiting for a batch, including changes that are queued behind a save in flight. Used
+    /// when this process stops, and when the api that would repeat these events may be gone.
     pub fn save_now(&mut self) {
         self.saves.flush_requested = true;
     }
@@ -87,8 +87,15 @@ impl Streams {
         }
     }
 
-    /// Handles the result of writing the text of a stream into its message. `Ok(None)`: there is no message for which clients wait.
-    pub fn on_completed(&mut self, index: usize, reply: Result<Option<CompletedMessage>, Code>, now: Now, output: &mut impl Output) {
+    /// Handles the result of writing the text of a stream into its message. `Ok(None)`: there is no message for which
+    /// clients wait.
+    pub fn on_completed(
+        &mut self,
+        index: usize,
+        reply: Result<Option<CompletedMessage>, Code>,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         self.saves.completions_in_flight -= 1;
         let Some(session) = self.sessions.get_mut(index) else { return };
         match reply {
@@ -107,7 +114,8 @@ impl Streams {
         if std::mem::take(&mut saves.flush_requested) {
             saves.flush_until_ms = now.mono_ms.saturating_add(millis(STREAM_SAVE_INTERVAL));
         }
-        let is_due = now.mono_ms < saves.flush_until_ms || now.mono_ms >= saves.last_batch_ms.saturating_add(millis(STREAM_SAVE_INTERVAL));
+        let is_due = now.mono_ms < saves.flush_until_ms
+            || now.mono_ms >= saves.last_batch_ms.saturating_add(millis(STREAM_SAVE_INTERVAL));
         if saves.immediate || is_due || saves.events_since_batch >= STREAM_SAVE_EVENTS_MAX {
             if !saves.next_batch.is_empty() {
                 (saves.last_batch_ms, saves.events_since_batch) = (now.mono_ms, 0);
@@ -164,8 +172,8 @@ impl Streams {
                     self.schedule_retry(index, code == Code::UnknownOutcome, now);
                     continue;
                 }
-                // One bad save makes the cluster refuse all, so each is sent alone. A full disk is different: it refuses all before anything is
-                // stored.
+                // One bad save makes the cluster refuse all, so each is sent alone. A full disk is different: it
+                // refuses all before anything is stored.
                 Err(code) if is_batch && code != Code::DiskFull => {
                     session.save_alone = true;
                     session.on_save_failed(true);
@@ -205,7 +213,8 @@ impl Streams {
                 self.saves.delay(now.mono_ms.saturating_add(millis(STREAM_SAVE_INTERVAL)), index);
             }
             code => {
-                tracing::error!(?code, channel = ?session.channel, "the cluster refuses to store the state of a stream");
+                tracing::error!(?code, channel = ?session.channel,
+                    "the cluster refuses to store the state of a stream");
                 session.refuse_all(EventRefusal::Failed, output);
             }
         }
@@ -213,7 +222,9 @@ impl Streams {
 
     /// Processes streams whose delay is over.
     pub(super) fn wake_delayed(&mut self, now: Now) {
-        let (due, later) = std::mem::take(&mut self.saves.delayed).into_iter().partition::<Vec<_>, _>(|(due_ms, _)| *due_ms <= now.mono_ms);
+        let (due, later) = std::mem::take(&mut self.saves.delayed)
+            .into_iter()
+            .partition::<Vec<_>, _>(|(due_ms, _)| *due_ms <= now.mono_ms);
         self.saves.delayed = later;
         for (_, index) in due {
             self.mark_dirty(index);

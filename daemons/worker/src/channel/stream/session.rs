@@ -92,7 +92,8 @@ pub(super) struct Session {
     pub last_used_ms: u64,
     /// Its saves are sent alone, because the cluster has refused one together with others.
     pub save_alone: bool,
-    /// `dirty`: the stream is in the list for the next flush. `in_next_batch`: it is in the list for the next batch of saves.
+    /// `dirty`: the stream is in the list for the next flush. `in_next_batch`: it is in the list for the next batch of
+    /// saves.
     pub dirty: bool,
     pub in_next_batch: bool,
 }
@@ -165,7 +166,8 @@ impl Session {
 
     /// Starts to read the stored state if it is needed. Returns true then.
     pub(super) fn begin_load(&mut self) -> bool {
-        let is_busy = self.load_state == LoadState::Loading || self.pending_save.as_ref().is_some_and(|save| save.in_flight);
+        let is_busy =
+            self.load_state == LoadState::Loading || self.pending_save.as_ref().is_some_and(|save| save.in_flight);
         let should_reload = self.stale && !is_busy;
         if should_reload {
             self.stale = false;
@@ -178,7 +180,8 @@ impl Session {
         should_load
     }
 
-    /// Returns `None` if there is nothing to save now, `Some(true)` if the save may wait for the next batch, and `Some(false)` if it is due at once.
+    /// Returns `None` if there is nothing to save now, `Some(true)` if the save may wait for the next batch, and
+    /// `Some(false)` if it is due at once.
     pub(super) fn save_can_wait(&self) -> Option<bool> {
         match (&self.committing, self.unsaved.is_empty()) {
             _ if self.pending_save.as_ref().is_some_and(|save| save.in_flight) => None,
@@ -204,8 +207,8 @@ impl Session {
         self.load_state = LoadState::Ready;
     }
 
-    /// Starts again from the stored state, because another owner has saved the stream. Events that the stored state does not include are applied
-    /// again.
+    /// Starts again from the stored state, because another owner has saved the stream. Events that the stored state
+    /// does not include are applied again.
     pub(super) fn reload(&mut self) {
         self.load_state = LoadState::NotLoaded;
         self.pending_save = None;
@@ -232,8 +235,8 @@ impl Session {
         self.unsaved.len() - unsaved_before
     }
 
-    /// Refuses the events of a stream whose message was deleted, and tells the receivers that it has ended. The state is not kept, because a new
-    /// message may take the same `client_msg_no`.
+    /// Refuses the events of a stream whose message was deleted, and tells the receivers that it has ended. The state
+    /// is not kept, because a new message may take the same `client_msg_no`.
     fn close_deleted(&mut self, now: Now, output: &mut impl Output) {
         self.refuse_all(EventRefusal::KeyClosed, output);
         self.state = StreamState::default();
@@ -255,7 +258,11 @@ impl Session {
                 visibility: "",
                 payload: "",
             };
-            self.push_event(&event, Some(&pb::EventKey { status: pb::EventStatus::Cancelled.into(), ..pb::EventKey::default() }), output);
+            self.push_event(
+                &event,
+                Some(&pb::EventKey { status: pb::EventStatus::Cancelled.into(), ..pb::EventKey::default() }),
+                output,
+            );
         }
     }
 
@@ -304,14 +311,20 @@ impl Session {
                     return output.settle(item.origin);
                 }
             }
-            // The next event may have only the `client_msg_no`, and no sender. So delay this response until the row for that number is stored.
+            // The next event may have only the `client_msg_no`, and no sender. So delay this response until the row for
+            // that number is stored.
             Ok(Effect::Applied) if !self.is_row_stored => {}
             Ok(Effect::Applied) => self.respond(&mut item, &event, output),
         }
         self.unsaved.push(item);
     }
 
-    fn apply_delta(&mut self, item: &EventItem, event: &Event<'_>, output: &mut impl Output) -> Result<(), EventRefusal> {
+    fn apply_delta(
+        &mut self,
+        item: &EventItem,
+        event: &Event<'_>,
+        output: &mut impl Output,
+    ) -> Result<(), EventRefusal> {
         if self.in_other_channel {
             return Err(EventRefusal::OtherChannel);
         }
@@ -348,8 +361,13 @@ impl Session {
     fn push_event(&self, event: &Event<'_>, row: Option<&pb::EventKey>, output: &mut impl Output) {
         let message_id = if event.message_id == 0 { self.stream_row.message_id } else { event.message_id };
         let data = event_data::encode(event, self.sender_of(event), message_id, row);
-        let outgoing =
-            EventOut { occurred_at_ms: event.occurred_at_ms, id: event.id, kind: event.kind, data: &data, receivers: Receivers::NONE };
+        let outgoing = EventOut {
+            occurred_at_ms: event.occurred_at_ms,
+            id: event.id,
+            kind: event.kind,
+            data: &data,
+            receivers: Receivers::NONE,
+        };
         output.push_event(&self.channel, &outgoing);
     }
 
@@ -390,7 +408,15 @@ fn refuse(item: &EventItem, event: &Event<'_>, refusal: EventRefusal, output: &m
         let (api, event_number) = (item.api.incarnation, event.event_number);
         output.respond(
             item.api,
-            &EventDone { api_incarnation: api, event_number, refusal: Some(refusal), seq: 0, status: "", id: event.id, from_uid: "" },
+            &EventDone {
+                api_incarnation: api,
+                event_number,
+                refusal: Some(refusal),
+                seq: 0,
+                status: "",
+                id: event.id,
+                from_uid: "",
+            },
         );
     }
     output.settle(item.origin);

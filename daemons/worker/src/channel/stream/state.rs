@@ -1,7 +1,7 @@
 //! State of one stream after its events: no I/O, no clocks (`docs/protocol/semantics.md` §13.3).
 //!
-//! A stream has one or more parts, called *keys*. A delta (a piece of text) changes the state at once and is saved later. Any other event creates a
-//! [`KeyChange`], which becomes part of the state when it is saved.
+//! A stream has one or more parts, called *keys*. A delta (a piece of text) changes the state at once and is saved
+//! later. Any other event creates a [`KeyChange`], which becomes part of the state when it is saved.
 
 use wk_link::item::{Event, EventRefusal};
 use wk_proto::cluster::v1::{Absorbed, EventKey, EventPiece, EventStatus, Events, EventsChange, EventsOf};
@@ -122,8 +122,8 @@ impl StreamState {
         self.keys.iter().find(|key| key.row.key == name)
     }
 
-    /// True when the state includes an event already. An earlier owner of the channel has saved it, or the backend repeats its last event
-    /// because the api that took it has crashed.
+    /// True when the state includes an event already. An earlier owner of the channel has saved it, or the backend
+    /// repeats its last event because the api that took it has crashed.
     pub(super) fn is_applied(&self, api: Incarnation, event: &Event<'_>) -> bool {
         match self.last_applied.iter().find(|last| last.api == api) {
             Some(last) => event.event_number <= last.number,
@@ -182,7 +182,11 @@ impl StreamState {
     /// Returns the key with this name. Creates it if it is new.
     fn key_mut(&mut self, name: &str) -> &mut KeyState {
         let index = self.keys.iter().position(|key| key.row.key == name).unwrap_or_else(|| {
-            self.keys.push(KeyState { row: EventKey { key: name.to_owned(), ..EventKey::default() }, version: 1, ..KeyState::default() });
+            self.keys.push(KeyState {
+                row: EventKey { key: name.to_owned(), ..EventKey::default() },
+                version: 1,
+                ..KeyState::default()
+            });
             self.keys.len() - 1
         });
         self.keys.get_mut(index).expect("the place was just found or made")
@@ -211,7 +215,8 @@ impl StreamState {
         if end_status.is_none() || existing.is_none() && !matches!(event.key, MAIN_KEY | FINISH_KEY) {
             capacity?;
         }
-        let mut row = existing.map_or_else(|| EventKey { key: event.key.to_owned(), ..EventKey::default() }, |key| key.row.clone());
+        let mut row = existing
+            .map_or_else(|| EventKey { key: event.key.to_owned(), ..EventKey::default() }, |key| key.row.clone());
         row.seq = self.last_seq + 1;
         event.id.clone_into(&mut row.event_id);
         kind.clone_into(&mut row.event_type);
@@ -246,11 +251,14 @@ impl StreamState {
         let row = match &*key_change.row.key {
             MAIN_KEY if key_change.row.status().is_terminal() => &key_change.row,
             // Some backends finish the message without ending its keys.
-            FINISH_KEY => main.map_or(Some(&key_change.row), |main| Some(&main.row).filter(|row| !row.status().is_terminal()))?,
+            FINISH_KEY => {
+                main.map_or(Some(&key_change.row), |main| Some(&main.row).filter(|row| !row.status().is_terminal()))?
+            }
             _ => return None,
         };
         let text = main.map(|main| &main.text).filter(|text| !text.is_empty()).cloned();
-        let text = text.or_else(|| [&row.payload, &row.snapshot].into_iter().find_map(|json| payload::snapshot_text(json)));
+        let text =
+            text.or_else(|| [&row.payload, &row.snapshot].into_iter().find_map(|json| payload::snapshot_text(json)));
         Some(text.unwrap_or_default())
     }
 
@@ -259,7 +267,8 @@ impl StreamState {
         let (mut keys, mut pieces) = (Vec::new(), Vec::new());
         for key in &self.keys {
             let changed = (key.version != key.saved_version).then_some(&key.row);
-            let row = key_change.as_ref().map(|key_change| &key_change.row).filter(|row| row.key == key.row.key).or(changed);
+            let row =
+                key_change.as_ref().map(|key_change| &key_change.row).filter(|row| row.key == key.row.key).or(changed);
             match row {
                 // The final row holds the whole text and replaces the pieces.
                 Some(row) if row.status().is_terminal() => {
@@ -281,7 +290,8 @@ impl StreamState {
                 keys.push(key_change.row.clone());
             }
         }
-        let events = Events { revision: self.revision + 1, writer, last_seq, keys, absorbed: last_applied, omitted: false };
+        let events =
+            Events { revision: self.revision + 1, writer, last_seq, keys, absorbed: last_applied, omitted: false };
         let key_versions = self.keys.iter().map(|key| key.version).collect();
         StateSave {
             change: EventsChange { of: Some(stream), events: Some(events), pieces },
@@ -315,7 +325,8 @@ impl StreamState {
     }
 }
 
-/// Ends a key. Its final content is the text of its deltas, or else the payload of the last delta, or else the snapshot of this event.
+/// Ends a key. Its final content is the text of its deltas, or else the payload of the last delta, or else the snapshot
+/// of this event.
 fn end_key(row: &mut EventKey, status: EventStatus, fields: payload::EndFields, has_text: bool) {
     let last_payload = std::mem::take(&mut row.payload);
     if has_text {
@@ -337,8 +348,8 @@ fn event_ref(api: Incarnation, event: &Event<'_>) -> Absorbed {
     Absorbed { api, number: event.event_number, digest: event.request_hash }
 }
 
-/// Records the last event of an api. With more than [`STREAM_SENDERS_MAX`] api processes, the oldest is dropped. It ended long ago, so its events are no
-/// longer repeated.
+/// Records the last event of an api. With more than [`STREAM_SENDERS_MAX`] api processes, the oldest is dropped. It
+/// ended long ago, so its events are no longer repeated.
 fn record_applied(last_applied: &mut Vec<Absorbed>, applied: Absorbed) {
     match last_applied.last_mut() {
         Some(latest) if latest.api == applied.api => *latest = applied,

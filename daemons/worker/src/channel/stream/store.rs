@@ -9,9 +9,14 @@ use wk_rpc::{CallError, ClusterDataClient};
 pub use super::session::StoredStream;
 
 /// Reads the stored state of these streams, in their order.
-pub async fn request_id(cluster: &ClusterDataClient, streams: Vec<pb::EventsOf>) -> Result<Vec<StoredStream>, CallError> {
-    let row_queries =
-        streams.iter().map(|key| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(&key.client_msg_no))) }).collect();
+pub async fn request_id(
+    cluster: &ClusterDataClient,
+    streams: Vec<pb::EventsOf>,
+) -> Result<Vec<StoredStream>, CallError> {
+    let row_queries = streams
+        .iter()
+        .map(|key| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(&key.client_msg_no))) })
+        .collect();
     let (events, responses) = tokio::try_join!(cluster.events(streams.clone()), cluster.lookup(row_queries))?;
     let mut stored = Vec::with_capacity(streams.len());
     for (events, response) in events.into_iter().zip(responses) {
@@ -26,14 +31,16 @@ pub async fn request_id(cluster: &ClusterDataClient, streams: Vec<pb::EventsOf>)
     Ok(stored)
 }
 
-/// Marks streams that are running in another channel: their `client_msg_no` leads to that channel, and the stream there has not ended.
+/// Marks streams that are running in another channel: their `client_msg_no` leads to that channel, and the stream there
+/// has not ended.
 async fn mark_in_other_channel(
     cluster: &ClusterDataClient,
     streams: &[pb::EventsOf],
     stored: &mut [StoredStream],
 ) -> Result<(), CallError> {
     let other_key = |(key, stored): (&pb::EventsOf, &StoredStream)| {
-        let channel = stored.stream_row.as_ref()?.channel.clone().filter(|channel| Some(channel) != key.channel.as_ref())?;
+        let channel =
+            stored.stream_row.as_ref()?.channel.clone().filter(|channel| Some(channel) != key.channel.as_ref())?;
         Some(pb::EventsOf { channel: Some(channel), client_msg_no: key.client_msg_no.clone() })
     };
     let others: Vec<(usize, pb::EventsOf)> =
@@ -42,8 +49,10 @@ async fn mark_in_other_channel(
         return Ok(());
     }
     let (indexes, others): (Vec<usize>, Vec<pb::EventsOf>) = others.into_iter().unzip();
-    let is_running: HashMap<usize, bool> =
-        indexes.into_iter().zip(cluster.events(others).await?.iter().map(|events| !events.all_keys_terminal())).collect();
+    let is_running: HashMap<usize, bool> = indexes
+        .into_iter()
+        .zip(cluster.events(others).await?.iter().map(|events| !events.all_keys_terminal()))
+        .collect();
     for (index, stored) in stored.iter_mut().enumerate() {
         stored.in_other_channel = is_running.get(&index) == Some(&true);
     }

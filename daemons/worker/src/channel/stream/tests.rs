@@ -136,7 +136,13 @@ impl Output for FakeOutput {
         self.failed.push(origin.position());
     }
     fn respond(&mut self, _: Sender, response: &EventDone<'_>) {
-        self.responses.push((response.event_number, response.refusal, response.seq, response.status.into(), response.from_uid.into()));
+        self.responses.push((
+            response.event_number,
+            response.refusal,
+            response.seq,
+            response.status.into(),
+            response.from_uid.into(),
+        ));
     }
     fn push_event(&mut self, channel: &ChannelKey, event: &EventOut<'_>) {
         assert_eq!(&*channel.id, "g");
@@ -195,7 +201,12 @@ impl Fixture {
     }
 
     fn deliver(&mut self, position: u64, body: Bytes, replay: bool) {
-        let api = Sender { id: PeerId(1), daemon: Daemon::Api, place: ProcessAddr::local(0), incarnation: self.api_incarnation };
+        let api = Sender {
+            id: PeerId(1),
+            daemon: Daemon::Api,
+            place: ProcessAddr::local(0),
+            incarnation: self.api_incarnation,
+        };
         let item = Delivery { position, kind: Kind::Event, replay, bucket: Bucket::default(), body };
         self.streams.on_item(api, &item, self.now, &mut self.out);
         self.flush();
@@ -221,9 +232,16 @@ impl Fixture {
 
     fn respond_loads(&mut self) {
         for load in std::mem::take(&mut self.out.loads) {
-            let stored =
-                StoredStream { events: self.cluster.events(), stream_row: self.cluster.stream_row.clone(), in_other_channel: false };
-            self.streams.on_loaded(load.iter().map(|(index, _)| *index).collect(), Some(vec![stored; load.len()]), self.now);
+            let stored = StoredStream {
+                events: self.cluster.events(),
+                stream_row: self.cluster.stream_row.clone(),
+                in_other_channel: false,
+            };
+            self.streams.on_loaded(
+                load.iter().map(|(index, _)| *index).collect(),
+                Some(vec![stored; load.len()]),
+                self.now,
+            );
             self.flush();
         }
     }
@@ -276,7 +294,8 @@ impl Fixture {
         self.respond_loads();
     }
 
-    /// The api is replaced. The worker notices that, and saves all events at once, because the old api cannot repeat them.
+    /// The api is replaced. The worker notices that, and saves all events at once, because the old api cannot repeat
+    /// them.
     fn crash_api(&mut self) {
         self.streams.save_now();
         self.flush();
@@ -316,10 +335,16 @@ fn deltas_are_pushed_at_once_and_saved_in_batches() {
     assert_eq!((fixture.cluster.main_key().text.as_str(), fixture.cluster.pieces.len()), ("你好", 2));
 
     fixture.send(event(0, "stream.close", r#"{"end_reason":"3"}"#));
-    assert_eq!((fixture.out.responses.len(), fixture.out.pushed.len()), (2, 2), "an end takes effect only when it is saved");
+    assert_eq!(
+        (fixture.out.responses.len(), fixture.out.pushed.len()),
+        (2, 2),
+        "an end takes effect only when it is saved"
+    );
     fixture.respond_saves();
     assert_eq!(fixture.out.responses[2], (3, None, 1, "closed".into(), "bot".into()));
-    assert!(fixture.out.pushed[2].1.contains(r#""msg_event_seq":1,"stream_status":"closed","payload":{"end_reason":"3"}"#));
+    assert!(
+        fixture.out.pushed[2].1.contains(r#""msg_event_seq":1,"stream_status":"closed","payload":{"end_reason":"3"}"#)
+    );
     let row = fixture.cluster.main_key();
     assert_eq!((row.text.as_str(), row.end_reason, row.occurred_at_ms), ("你好", 3, 50_000));
     assert_eq!(fixture.cluster.pieces.len(), 0, "the end joins the pieces");
@@ -354,7 +379,10 @@ fn non_delta_events_increment_seq_and_keep_status() {
     fixture.send(Event { id: "d", ..event(0, "stream.cancel", r#"{"snapshot":1}"#) });
     fixture.respond_saves();
     let row = fixture.cluster.main_key();
-    assert_eq!((row.snapshot.as_str(), row.payload.as_str(), row.status()), (r#"{"b":1,"kind":"card"}"#, "", EventStatus::Cancelled));
+    assert_eq!(
+        (row.snapshot.as_str(), row.payload.as_str(), row.status()),
+        (r#"{"b":1,"kind":"card"}"#, "", EventStatus::Cancelled)
+    );
 }
 
 #[test]
@@ -385,7 +413,10 @@ fn disk_full_refuses_close_but_keeps_deltas() {
     assert_eq!(fixture.out.responses.last().expect("an answer").0, end);
     fixture.cluster.disk_full = false;
     fixture.run_until_idle();
-    assert_eq!((fixture.cluster.main_key().text.as_str(), fixture.cluster.main_key().status()), ("ab", EventStatus::Open));
+    assert_eq!(
+        (fixture.cluster.main_key().text.as_str(), fixture.cluster.main_key().status()),
+        ("ab", EventStatus::Open)
+    );
 }
 
 #[test]
@@ -401,9 +432,16 @@ fn message_completes_on_main_key_end_or_finish() {
     let (word, close) = (delta_payload("a"), Event { id: "c", ..event(0, "stream.close", "") });
     let finish = Event { id: "f", key: "__finish__", ..event(0, "stream.finish", "") };
     let delta = event(0, "stream.delta", &word);
-    assert_eq!(final_texts(&[delta, Event { key: "why", ..close }, Event { id: "x", ..event(0, "custom", "") }]), [""; 0]);
+    assert_eq!(
+        final_texts(&[delta, Event { key: "why", ..close }, Event { id: "x", ..event(0, "custom", "") }]),
+        [""; 0]
+    );
     assert_eq!(final_texts(&[delta, delta, close, Event { id: "again", ..close }, finish]), ["aa"]);
-    assert_eq!(final_texts(&[delta, finish, delta, close]), ["a", "aa"], "a text that goes on after the message has ended");
+    assert_eq!(
+        final_texts(&[delta, finish, delta, close]),
+        ["a", "aa"],
+        "a text that goes on after the message has ended"
+    );
     assert_eq!(final_texts(&[Event { payload: r#"{"snapshot":{"kind":"text","text":"whole"}}"#, ..close }]), ["whole"]);
     assert_eq!(final_texts(&[Event { payload: r#"{"snapshot":{"kind":"card"}}"#, ..close }]), [""]);
     assert_eq!(final_texts(&[finish, close]), ["", ""], "it ends without a text");
@@ -435,7 +473,10 @@ fn pending_completion_does_not_block_other_streams() {
     assert_eq!(fixture.out.completed, []);
     fixture.advance_time(1_000);
     fixture.respond_saves();
-    assert_eq!((&*fixture.out.completed, &*fixture.out.final_texts), (&[completed_message()][..], &["a".to_owned(), "a".to_owned()][..]));
+    assert_eq!(
+        (&*fixture.out.completed, &*fixture.out.final_texts),
+        (&[completed_message()][..], &["a".to_owned(), "a".to_owned()][..])
+    );
     assert_eq!(fixture.cluster.main_key().status(), EventStatus::Closed);
 }
 
@@ -461,7 +502,10 @@ fn completed_message_is_resent_until_settled() {
     fixture.out.drops_completed = false;
     fixture.respond_completions(&Ok(Some(completed_message())));
     fixture.run_until_idle();
-    assert_eq!((fixture.out.completed.len(), fixture.cluster.main_key().text.as_str(), fixture.cluster.head.last_seq), (4, "a", 2));
+    assert_eq!(
+        (fixture.out.completed.len(), fixture.cluster.main_key().text.as_str(), fixture.cluster.head.last_seq),
+        (4, "a", 2)
+    );
 }
 
 #[test]
@@ -491,8 +535,8 @@ fn save_now_includes_deltas_queued_behind_a_save() {
     assert_eq!(fixture.cluster.main_key().text, "ab");
 }
 
-/// A backend sends one word after the other, and repeats each until it is answered. Workers and apis crash in between. In the end the text is
-/// complete, no word has reached the clients twice, and events were counted once.
+/// A backend sends one word after the other, and repeats each until it is answered. Workers and apis crash in between.
+/// In the end the text is complete, no word has reached the clients twice, and events were counted once.
 fn run(steps: &[u8], bug: Option<Bug>) -> Result<(), TestCaseError> {
     let mut fixture = Fixture::with_bug(bug);
     let mut expected = String::new();
@@ -504,7 +548,8 @@ fn run(steps: &[u8], bug: Option<Bug>) -> Result<(), TestCaseError> {
                 word += 1;
                 let delta = format!("{word},");
                 expected.push_str(&delta);
-                let number = fixture.send(Event { request_hash: word, ..event(0, "stream.delta", &delta_payload(&delta)) });
+                let number =
+                    fixture.send(Event { request_hash: word, ..event(0, "stream.delta", &delta_payload(&delta)) });
                 while !fixture.has_response(number) {
                     fixture.respond_saves();
                     fixture.advance_time(100);
@@ -533,7 +578,8 @@ fn run(steps: &[u8], bug: Option<Bug>) -> Result<(), TestCaseError> {
             _ if word > 0 => {
                 // The backend has no response to its last word, so it repeats it.
                 fixture.crash_api();
-                let number = fixture.send(Event { request_hash: word, ..event(0, "stream.delta", &delta_payload("again")) });
+                let number =
+                    fixture.send(Event { request_hash: word, ..event(0, "stream.delta", &delta_payload("again")) });
                 prop_assert!(fixture.has_response(number));
             }
             _ => {}
@@ -567,6 +613,7 @@ proptest! {
 #[test]
 fn detects_delta_applied_twice() {
     let (mut runner, histories) = (TestRunner::deterministic(), histories());
-    let fails = |_| run(&histories.new_tree(&mut runner).expect("a history").current(), Some(Bug::EventsAppliedTwice)).is_err();
+    let fails =
+        |_| run(&histories.new_tree(&mut runner).expect("a history").current(), Some(Bug::EventsAppliedTwice)).is_err();
     assert!((0..500).any(fails));
 }

@@ -34,7 +34,9 @@ impl<'a> FanOut<'a> {
             command: Command::from_deliver(deliver),
             message_id: deliver.message.message_id,
             from_uid: deliver.message.from_uid,
-            notify_offline: deliver.channel_type != ChannelType::AGENT && !template.is_edit_command() && output.wants_offline_notices(),
+            notify_offline: deliver.channel_type != ChannelType::AGENT
+                && !template.is_edit_command()
+                && output.wants_offline_notices(),
             body,
             now,
         }
@@ -67,7 +69,11 @@ impl PushWorker {
             if ctx.notify_offline && !is_streaming && presence != Presence::OnlineMaster && uid != ctx.from_uid {
                 offline_uids.push(uid);
             }
-            if plugins_may_reply && presence != Presence::OnlineMaster && uid != ctx.from_uid && self.plugin_uids.contains(uid) {
+            if plugins_may_reply
+                && presence != Presence::OnlineMaster
+                && uid != ctx.from_uid
+                && self.plugin_uids.contains(uid)
+            {
                 plugin_uids.push(uid);
             }
             match presence {
@@ -91,15 +97,19 @@ impl PushWorker {
         output.trace_sent(ctx.message_id, self.counts.recvs - recvs_before);
         if !offline_uids.is_empty() {
             let (count, list) = item::Receivers::encode_list(offline_uids);
-            output.notify_offline(&ctx.template.offline_notice(item::Receivers::new(count, &list)), job_token(job), now);
+            output.notify_offline(
+                &ctx.template.offline_notice(item::Receivers::new(count, &list)),
+                job_token(job),
+                now,
+            );
             self.add_pending(job, 1);
         }
         self.defer_item(job, Kind::Deliver, body);
         self.complete_one(job, output);
     }
 
-    /// Sends the message to connections that have subscribed to this data channel. Connections that already got it, as members or from an earlier
-    /// Deliver, are skipped.
+    /// Sends the message to connections that have subscribed to this data channel. Connections that already got it, as
+    /// members or from an earlier Deliver, are skipped.
     fn add_subscribers(&mut self, ctx: &FanOut<'_>) {
         for index in self.sessions.subscribers(ctx.template.sender_channel_id()) {
             if let Some(uid) = self.sessions.conn_mut(index).map(|conn| Arc::clone(&conn.uid)) {
@@ -143,7 +153,11 @@ impl PushWorker {
             return false;
         }
         let (view, keyless) = (ctx.template.view(uid), conn.encrypted && conn.keys.is_none() && !conn.json);
-        let added = if keyless { None } else { self.frames.add(conn, view, |frame| ctx.template.encode(view, conn, frame)).ok() };
+        let added = if keyless {
+            None
+        } else {
+            self.frames.add(conn, view, |frame| ctx.template.encode(view, conn, frame)).ok()
+        };
         let Some(frame_bytes) = added else {
             self.counts.unsendable += 1;
             return false;
@@ -151,7 +165,8 @@ impl PushWorker {
         self.counts.recvs += 1;
         self.counts.recv_bytes += u64::try_from(frame_bytes).unwrap_or(0);
         if ctx.template.wants_ack() {
-            self.counts.abandoned += conn.unacked.push((ctx.message_id, ctx.template.seq()), ctx.body, frame_bytes, ctx.now.mono_ms);
+            self.counts.abandoned +=
+                conn.unacked.push((ctx.message_id, ctx.template.seq()), ctx.body, frame_bytes, ctx.now.mono_ms);
             if !conn.in_scan_list {
                 conn.in_scan_list = true;
                 self.scan_list.push(conn.id);
@@ -161,16 +176,26 @@ impl PushWorker {
     }
 
     /// Sends a Deliver to connections whose gateway was blocked before.
-    pub(super) fn fan_out_deferred(&mut self, DeferredItem { job, body, conns, .. }: &DeferredItem, now: Now, output: &mut impl Output) {
+    pub(super) fn fan_out_deferred(
+        &mut self,
+        DeferredItem { job, body, conns, .. }: &DeferredItem,
+        now: Now,
+        output: &mut impl Output,
+    ) {
         let Ok(deliver) = item::Deliver::decode(body) else { return };
         let (ctx, recvs_before) = (FanOut::new(&deliver, body, now, output), self.counts.recvs);
         for DeferredConn { conn, master_uid } in conns {
-            let open_conn = self.sessions.index_of(*conn).and_then(|index| Some((index, Arc::clone(&self.sessions.conn_mut(index)?.uid))));
+            let open_conn = self
+                .sessions
+                .index_of(*conn)
+                .and_then(|index| Some((index, Arc::clone(&self.sessions.conn_mut(index)?.uid))));
             if let Some((index, uid)) = open_conn {
                 self.add_receiver(index, &uid, &ctx);
             }
-            // The connection has ended meanwhile, or its app was suspended. Treat the message like one without a RECVACK.
-            if let Some(uid) = master_uid.as_ref().filter(|uid| ctx.may_be_missed(uid) && !self.has_active_master(uid)) {
+            // The connection has ended meanwhile, or its app was suspended. Treat the message like one without a
+            // RECVACK.
+            if let Some(uid) = master_uid.as_ref().filter(|uid| ctx.may_be_missed(uid) && !self.has_active_master(uid))
+            {
                 self.missed.add(uid, std::iter::once((ctx.message_id, body.clone())));
             }
         }

@@ -1,5 +1,5 @@
-//! Tells the backend which messages users have missed: their last connection of level master has ended, or its app was suspended
-//! (`docs/protocol/webhooks.md` §4).
+//! Tells the backend which messages users have missed: their last connection of level master has ended, or its app was
+//! suspended (`docs/protocol/webhooks.md` §4).
 
 use wk_link::item::{self, Body as _};
 use wk_types::DeviceLevel;
@@ -17,8 +17,9 @@ impl PushWorker {
         }
     }
 
-    /// Handles a connection that another worker takes over. That worker does not know its unacknowledged messages, so with `webhook.offlineAfter` they
-    /// are reported now. This may cause a notice for a message whose RECVACK is on its way, but loses none.
+    /// Handles a connection that another worker takes over. That worker does not know its unacknowledged messages, so
+    /// with `webhook.offlineAfter` they are reported now. This may cause a notice for a message whose RECVACK is on its
+    /// way, but loses none.
     pub(super) fn on_conn_released(&mut self, mut conn: Conn) {
         if self.policy.suspend_after_ms.is_some() {
             self.missed.add(&conn.uid, conn.unacked.take_missed());
@@ -30,9 +31,13 @@ impl PushWorker {
         self.sessions.presence(&self.sessions.user_conns(uid)) == Presence::OnlineMaster
     }
 
-    /// Finds connections that have not acknowledged a message for `webhook.offlineAfter`. Phones keep the connection of a suspended app open.
+    /// Finds connections that have not acknowledged a message for `webhook.offlineAfter`. Phones keep the connection of
+    /// a suspended app open.
     pub(super) fn detect_suspended(&mut self, now: Now) {
-        let Some(suspend_after_ms) = self.policy.suspend_after_ms.filter(|_| now.mono_ms >= self.next_suspend_scan_ms) else { return };
+        let Some(suspend_after_ms) = self.policy.suspend_after_ms.filter(|_| now.mono_ms >= self.next_suspend_scan_ms)
+        else {
+            return;
+        };
         let period_ms = SUSPEND_SCAN_INTERVAL_MS.min(suspend_after_ms / 5);
         let was_paused = now.mono_ms > self.next_suspend_scan_ms.saturating_add(period_ms);
         self.next_suspend_scan_ms = now.mono_ms.saturating_add(period_ms);
@@ -44,14 +49,18 @@ impl PushWorker {
         let mut suspended = Vec::new();
         for id in scan_list {
             let Some(conn) = sessions.index_of(*id).and_then(|i| sessions.conn_mut(i)) else { continue };
-            if conn.unacked.oldest_reportable_ms().is_some_and(|sent_ms| now.mono_ms >= sent_ms.saturating_add(suspend_after_ms)) {
+            if conn
+                .unacked
+                .oldest_reportable_ms()
+                .is_some_and(|sent_ms| now.mono_ms >= sent_ms.saturating_add(suspend_after_ms))
+            {
                 conn.suspended = true;
                 suspended.push((conn.uid.clone(), conn.unacked.take_missed().collect::<Vec<_>>()));
             }
         }
         for (uid, missed) in suspended {
-            // If another device of the user is active, it may have the messages. If that device does not acknowledge them either, a later scan finds
-            // it.
+            // If another device of the user is active, it may have the messages. If that device does not acknowledge
+            // them either, a later scan finds it.
             if !self.has_active_master(&uid) {
                 self.missed.add(&uid, missed.into_iter());
                 self.missed.expire_now(&uid, now.mono_ms);
@@ -62,13 +71,22 @@ impl PushWorker {
     /// Reports the missed messages of users who did not come back in time. Returns true if there were any.
     pub fn report_missed(&mut self, now: Now, output: &mut impl Output) -> bool {
         // Wait until the sessions of all gateways are known, because a user may be back on one of them.
-        let due = if self.missed.is_empty() || !self.gateways.is_complete() { Vec::new() } else { self.missed.take_due(now.mono_ms) };
+        let due = if self.missed.is_empty() || !self.gateways.is_complete() {
+            Vec::new()
+        } else {
+            self.missed.take_due(now.mono_ms)
+        };
         for (uid, missed) in &due {
             let (count, list) = item::Receivers::encode_list([&**uid]);
-            // Skip streamed messages that are not complete yet. Their offline receivers are reported when the text is complete.
+            // Skip streamed messages that are not complete yet. Their offline receivers are reported when the text is
+            // complete.
             let delivers = missed.iter().filter_map(|(_, body)| item::Deliver::decode(body).ok());
             for deliver in delivers.filter(|deliver| deliver.sender_conn != item::Deliver::STREAM_STARTED) {
-                output.notify_offline(&RecvTemplate::new(&deliver).offline_notice(item::Receivers::new(count, &list)), 0, now);
+                output.notify_offline(
+                    &RecvTemplate::new(&deliver).offline_notice(item::Receivers::new(count, &list)),
+                    0,
+                    now,
+                );
                 self.counts.missed += 1;
             }
         }

@@ -1,4 +1,5 @@
-//! Resends frames that have no RECVACK. Their messages are compared with the stored ones first, because they may have been edited or deleted.
+//! Resends frames that have no RECVACK. Their messages are compared with the stored ones first, because they may have
+//! been edited or deleted.
 
 use std::collections::VecDeque;
 
@@ -36,13 +37,16 @@ impl PushWorker {
         let Self { scan_list, sessions, counts, policy, resends, .. } = self;
         scan_list.retain(|id| {
             let Some(conn) = sessions.index_of(*id).and_then(|i| sessions.conn_mut(i)) else { return false };
-            counts.abandoned += conn.unacked.scan(now.mono_ms, *policy, &conn.uid, |deliver| resends.due.push_back((*id, deliver.clone())));
+            counts.abandoned += conn
+                .unacked
+                .scan(now.mono_ms, *policy, &conn.uid, |deliver| resends.due.push_back((*id, deliver.clone())));
             conn.in_scan_list = !conn.unacked.is_empty();
             conn.in_scan_list
         });
     }
 
-    /// Returns the next messages to compare with the stored ones. Pass the result to [`PushWorker::resend`]. `None`: nothing is due, or a request is in flight.
+    /// Returns the next messages to compare with the stored ones. Pass the result to [`PushWorker::resend`]. `None`:
+    /// nothing is due, or a request is in flight.
     pub fn resends_to_check(&mut self) -> Option<Vec<pb::MessageCopy>> {
         let Resends { due, checking } = &mut self.resends;
         if due.is_empty() || !checking.is_empty() {
@@ -54,7 +58,8 @@ impl PushWorker {
                 break;
             }
             checking.entry(deliver.message.message_id).or_insert_with(|| {
-                let channel = Some(pb::ChannelRef { id: deliver.channel_id.to_owned(), r#type: deliver.channel_type.0.into() });
+                let channel =
+                    Some(pb::ChannelRef { id: deliver.channel_id.to_owned(), r#type: deliver.channel_type.0.into() });
                 copies.push(pb::MessageCopy { channel, seq: deliver.message_seq, ..pb::MessageCopy::default() });
                 copies.len() - 1
             });
@@ -62,7 +67,8 @@ impl PushWorker {
         Some(copies)
     }
 
-    /// Resends the messages that were compared, with their current payloads. `None`: the cluster did not answer, and the next scan tries again.
+    /// Resends the messages that were compared, with their current payloads. `None`: the cluster did not answer, and
+    /// the next scan tries again.
     pub fn resend(&mut self, current: Option<&[pb::Current]>, now: Now, output: &mut impl Output) {
         let checking = std::mem::take(&mut self.resends.checking);
         let Some(current) = current else { return self.resends.due.clear() };
@@ -73,7 +79,9 @@ impl PushWorker {
             let Some(current) = checking.get(&message_id).and_then(|index| current.get(*index)) else {
                 return self.resends.due.push_front((id, body));
             };
-            let Some(conn) = self.sessions.index_of(id).and_then(|index| self.sessions.conn_mut(index)) else { continue };
+            let Some(conn) = self.sessions.index_of(id).and_then(|index| self.sessions.conn_mut(index)) else {
+                continue;
+            };
             if !conn.unacked.record_resend(message_id, now.mono_ms) {
                 continue;
             }

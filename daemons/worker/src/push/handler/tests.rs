@@ -1,7 +1,8 @@
 use std::collections::BTreeMap;
 
 use wk_link::item::{
-    ConnClosed, Deliver, EditNotice, Encoder, EventOut, OfflineNotice, Receipt, Receivers, Recvack, Session, UserBindings,
+    ConnClosed, Deliver, EditNotice, Encoder, EventOut, OfflineNotice, Receipt, Receivers, Recvack, Session,
+    UserBindings,
 };
 use wk_proto::cluster::v1 as pb;
 use wk_types::{Bucket, ChannelType, DeviceFlag, DeviceLevel, NodeId, ProcessAddr};
@@ -29,7 +30,8 @@ struct FakeOutput {
     plugin_uids: Vec<String>,
     /// Channel, uids, token.
     offline: Vec<(String, Vec<String>, u64)>,
-    /// `handling`: the item that would be blamed for a crash now. `item_per_frame`: the value of `handling` each time a frame was sent.
+    /// `handling`: the item that would be blamed for a crash now. `item_per_frame`: the value of `handling` each time a
+    /// frame was sent.
     current_item: Option<u64>,
     item_per_frame: Vec<Option<u64>>,
 }
@@ -71,7 +73,8 @@ impl Output for FakeOutput {
     }
 }
 
-const POLICY: RetryPolicy = RetryPolicy { interval_ms: 60, scan_interval_ms: 10, resends_max: 5, suspend_after_ms: None };
+const POLICY: RetryPolicy =
+    RetryPolicy { interval_ms: 60, scan_interval_ms: 10, resends_max: 5, suspend_after_ms: None };
 
 /// Answers the comparison of the due frames with this state of their messages.
 fn resend(push_worker: &mut PushWorker, current: &pb::Current, now_ms: u64, out: &mut FakeOutput) {
@@ -88,7 +91,12 @@ fn gateway(slot: u16, incarnation: u64) -> Sender {
 }
 
 fn channel_worker() -> Sender {
-    Sender { id: PeerId(100), daemon: Daemon::Worker(wk_types::Pool::Channel), place: ProcessAddr::local(0), incarnation: 9 }
+    Sender {
+        id: PeerId(100),
+        daemon: Daemon::Worker(wk_types::Pool::Channel),
+        place: ProcessAddr::local(0),
+        incarnation: 9,
+    }
 }
 
 fn conn(slot: u16, counter: u64) -> ConnId {
@@ -175,8 +183,16 @@ fn identical_frames_are_encoded_once() {
     let mut push = push_with(&[], &mut out);
     push.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1), (ProcessAddr::local(1), 5)]));
     push.on_item(gateway(1, 5), item(Kind::SnapshotBegin, 0, Bytes::new()), &mut out);
-    // `u1` is the sender on another device, `c` has an old client, `d` uses JSON, and `e` is connected to another gateway.
-    let clients = [(0, "u1", 5, false), (0, "a", 5, false), (0, "b", 5, false), (0, "c", 4, false), (0, "d", 5, true), (1, "e", 5, false)];
+    // `u1` is the sender on another device, `c` has an old client, `d` uses JSON, and `e` is connected to another
+    // gateway.
+    let clients = [
+        (0, "u1", 5, false),
+        (0, "a", 5, false),
+        (0, "b", 5, false),
+        (0, "c", 4, false),
+        (0, "d", 5, true),
+        (1, "e", 5, false),
+    ];
     for (n, (slot, uid, version, json)) in (1..).zip(clients) {
         let incarnation = if slot == 0 { 1 } else { 5 };
         push.on_item(
@@ -203,7 +219,8 @@ fn identical_frames_are_encoded_once() {
     for (n, uid) in (10..).zip(&uids) {
         push.on_item(gateway(0, 1), item(Kind::SessionUp, 0, session(conn(0, n), uid)), &mut out);
     }
-    let (text, body) = (vec![b'x'; 100 << 10], message(6, 0, ConnId::NONE, &uids.iter().map(String::as_str).collect::<Vec<_>>()));
+    let (text, body) =
+        (vec![b'x'; 100 << 10], message(6, 0, ConnId::NONE, &uids.iter().map(String::as_str).collect::<Vec<_>>()));
     let mut large = wk_link::item::Deliver::decode(&body).expect("a message");
     large.message.payload = &text;
     push.on_item(channel_worker(), item(Kind::Deliver, 2, Encoder::default().encode(&large)), &mut out);
@@ -419,13 +436,21 @@ fn only_master_devices_confirm_commands() {
         let slave = conn(0, 2);
         let mut push = push_with_master((master, "u1"), (slave, "u2"), &mut out);
         for (id, flags) in [(first, command), (3, 0)] {
-            push.on_item(channel_worker(), item(Kind::Deliver, 1, message(id, flags, ConnId::NONE, &["u1", "u2"])), &mut out);
+            push.on_item(
+                channel_worker(),
+                item(Kind::Deliver, 1, message(id, flags, ConnId::NONE, &["u1", "u2"])),
+                &mut out,
+            );
         }
         push.run(at(0), &mut out);
         // A negative number stands for a RECVACK of the slave.
         let from = if message_id < 0 { slave } else { master };
         push.on_item(gateway(0, 1), item(Kind::Receipts, 0, ack(from, message_id.abs())), &mut out);
-        push.command_acks.take().into_iter().map(|((uid, log), seq)| format!("{uid} {} {seq}", log.id)).collect::<Vec<_>>()
+        push.command_acks
+            .take()
+            .into_iter()
+            .map(|((uid, log), seq)| format!("{uid} {} {seq}", log.id))
+            .collect::<Vec<_>>()
     };
     assert_eq!(confirmed_by(first), ["u1 g1 9"]);
     // A browser repeats the id rounded.
@@ -454,7 +479,11 @@ fn missed_messages_are_reported_after_grace_period() {
     let (phone, web) = (conn(0, 1), conn(0, 2));
     let mut push = push_with_master((phone, "u2"), (web, "u2"), &mut out);
     for (id, flags) in [(1, 0), (2, 0), (3, Flags::NO_PERSIST.get()), (4, 0)] {
-        push.on_item(channel_worker(), item(Kind::Deliver, 1, message(id, flags, ConnId::NONE, &["u1", "u2"])), &mut out);
+        push.on_item(
+            channel_worker(),
+            item(Kind::Deliver, 1, message(id, flags, ConnId::NONE, &["u1", "u2"])),
+            &mut out,
+        );
     }
     push.run(at(0), &mut out);
     push.on_item(gateway(0, 1), item(Kind::Receipts, 0, ack(phone, 2)), &mut out);
@@ -486,7 +515,13 @@ fn ack_on_other_device_or_reconnect_cancels_notice() {
         push_worker.on_item(gateway(0, 1), item(Kind::SessionDown, 0, closed(conn)), &mut out);
     }
     let missed_ids = |push_worker: &mut PushWorker| {
-        push_worker.missed.take_due(u64::MAX).into_iter().flat_map(|(_, missed)| missed).map(|(id, _)| id).collect::<Vec<_>>()
+        push_worker
+            .missed
+            .take_due(u64::MAX)
+            .into_iter()
+            .flat_map(|(_, missed)| missed)
+            .map(|(id, _)| id)
+            .collect::<Vec<_>>()
     };
     assert_eq!(missed_ids(&mut push_worker), [2]);
     // The user's gateway dies, and the user reconnects.
@@ -510,17 +545,31 @@ fn events_go_to_supporting_clients_in_their_protocol() {
     let binary = conn(0, 2);
     let json = conn(0, 3);
     for (conn, version, is_json) in [(old, 4, false), (binary, 5, false), (json, 4, true)] {
-        push.on_item(gateway(0, 1), item(Kind::SessionUp, 0, session_with_protocol(conn, "u1", version, is_json)), &mut out);
+        push.on_item(
+            gateway(0, 1),
+            item(Kind::SessionUp, 0, session_with_protocol(conn, "u1", version, is_json)),
+            &mut out,
+        );
     }
     let (count, list) = Receivers::encode_list(["u1", "u2"]);
-    let event = EventOut { occurred_at_ms: 7, id: "e1", kind: "stream.delta", data: b"{}", receivers: Receivers::new(count, &list) };
+    let event = EventOut {
+        occurred_at_ms: 7,
+        id: "e1",
+        kind: "stream.delta",
+        data: b"{}",
+        receivers: Receivers::new(count, &list),
+    };
     push.on_item(channel_worker(), item(Kind::EventOut, 4, Encoder::default().encode(&event)), &mut out);
     push.run(at(0), &mut out);
     assert_eq!(out.sent.iter().map(|(conn, _, token)| (*conn, *token)).collect::<Vec<_>>(), [(binary, 0), (json, 0)]);
-    let text = r#"{"jsonrpc":"2.0","method":"event","params":{"id":"e1","type":"stream.delta","timestamp":7,"data":"{}"}}"#;
+    let text =
+        r#"{"jsonrpc":"2.0","method":"event","params":{"id":"e1","type":"stream.delta","timestamp":7,"data":"{}"}}"#;
     assert_eq!(out.sent[1].1, text);
     assert!(out.sent[0].1.ends_with(b"{}"));
-    assert_eq!((out.settled.last(), push.counts.events, push.counts.unsendable), (Some(&Origin::new(PeerId(100), 4)), 2, 1));
+    assert_eq!(
+        (out.settled.last(), push.counts.events, push.counts.unsendable),
+        (Some(&Origin::new(PeerId(100), 4)), 2, 1)
+    );
 }
 
 #[test]
@@ -531,7 +580,11 @@ fn streamed_message_reaches_old_clients_when_complete() {
     let binary = conn(0, 2);
     let json = conn(0, 3);
     for (conn, version, is_json) in [(phone, 4, false), (binary, 5, false), (json, 4, true)] {
-        push.on_item(gateway(0, 1), item(Kind::SessionUp, 0, session_with_protocol(conn, "u2", version, is_json)), &mut out);
+        push.on_item(
+            gateway(0, 1),
+            item(Kind::SessionUp, 0, session_with_protocol(conn, "u2", version, is_json)),
+            &mut out,
+        );
     }
     let mut run = |sender_conn| {
         push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, sender_conn, &["u2", "u3"])), &mut out);
@@ -539,7 +592,11 @@ fn streamed_message_reaches_old_clients_when_complete() {
         let sent: Vec<ConnId> = out.sent.drain(..).map(|(conn, ..)| conn).collect();
         (sent, out.offline.drain(..).map(|(_, uids, _)| uids).collect::<Vec<_>>())
     };
-    assert_eq!(run(Deliver::STREAM_STARTED), (vec![binary, json], vec![]), "the backend need not wake anybody for an empty message");
+    assert_eq!(
+        run(Deliver::STREAM_STARTED),
+        (vec![binary, json], vec![]),
+        "the backend need not wake anybody for an empty message"
+    );
     assert_eq!(run(Deliver::STREAM_FINISHED), (vec![phone], vec![vec!["u2".to_owned(), "u3".to_owned()]]));
     assert_eq!(run(Deliver::STREAM_FINISHED).0, [], "a repetition");
 }
@@ -629,7 +686,8 @@ fn edit_events_go_to_subscribers_with_peer_as_channel() {
     assert_eq!(edit_events(ChannelType::PERSON, "ben@ann"), [(ann, data("ben", 1)), (ben, data("ann", 1))]);
     assert_eq!(edit_events(ChannelType::GROUP, "g"), [(ann, data("g", 2)), (ben, data("g", 2))]);
 
-    let listeners = [ann, ben].map(|conn| (push.sessions.has_edit_subscribers(), push.sessions.remove(conn).map(|conn| conn.id)));
+    let listeners =
+        [ann, ben].map(|conn| (push.sessions.has_edit_subscribers(), push.sessions.remove(conn).map(|conn| conn.id)));
     assert_eq!(listeners, [(true, Some(ann)), (true, Some(ben))]);
     assert!(!push.sessions.has_edit_subscribers(), "no connection wants notices of edits any more");
 }

@@ -42,7 +42,12 @@ impl Output for FakeOutput {
     fn report_presence(&mut self, presence_change: PresenceChange<'_>, done: Option<Origin>, _: Now) {
         let (same_flag, total) = presence_change.conn_counts;
         self.presence.push((
-            format!("{}-{}-{}-{same_flag}-{total}", presence_change.uid, presence_change.flag.0, u8::from(presence_change.online)),
+            format!(
+                "{}-{}-{}-{same_flag}-{total}",
+                presence_change.uid,
+                presence_change.flag.0,
+                u8::from(presence_change.online)
+            ),
             done.is_some(),
         ));
     }
@@ -57,7 +62,13 @@ impl Output for FakeOutput {
         assert_eq!(done.peer(), PeerId(1));
         self.actions.push(Action::Sendack(conn, ack.reason, ack.stored_id, ack.message_seq));
     }
-    fn forward_to_channel(&mut self, bucket: Bucket, send: &ChannelSend<'_>, device: Option<item::Device<'_>>, done: Origin) {
+    fn forward_to_channel(
+        &mut self,
+        bucket: Bucket,
+        send: &ChannelSend<'_>,
+        device: Option<item::Device<'_>>,
+        done: Origin,
+    ) {
         self.devices.extend(device.map(|device| device.id.to_owned()));
         self.client_seqs.push(send.message.client_seq);
         assert_eq!(bucket, Bucket::for_key(wk_types::channel::base_id(send.channel_id)));
@@ -74,7 +85,12 @@ impl FakeOutput {
     }
 
     /// Answers the oldest lookup; `row` gives the value of each row, `stored` the result of a stored query.
-    fn respond(&mut self, user_worker: &mut UserWorker, row: impl Fn(&pb::RowKey) -> Option<Vec<u8>>, stored: (i64, u64)) {
+    fn respond(
+        &mut self,
+        user_worker: &mut UserWorker,
+        row: impl Fn(&pb::RowKey) -> Option<Vec<u8>>,
+        stored: (i64, u64),
+    ) {
         let (request_id, queries) = self.lookups.remove(0);
         let responses = queries.iter().map(|query| match query.of.as_ref().expect("a query") {
             pb::query::Of::Row(key) => pb::Answer { value: row(key), ..pb::Answer::default() },
@@ -188,7 +204,8 @@ fn sends_over_rate_limit_are_refused() {
         fixture.deliver(Kind::Send, send_body(conn_id(1 + u64::try_from(n % 2).unwrap()), n, b"x"), false);
     }
     let actions = fixture.out.take_actions();
-    let refused = actions.iter().filter(|actions| matches!(actions, Action::Sendack(_, Reason::RATE_LIMIT, _, 0))).count();
+    let refused =
+        actions.iter().filter(|actions| matches!(actions, Action::Sendack(_, Reason::RATE_LIMIT, _, 0))).count();
     assert_eq!((actions.len(), refused, fixture.users.counts().rate_limited), (30, 10, 10));
 }
 
@@ -239,7 +256,10 @@ fn wrong_token_is_refused_and_master_login_kicks() {
     assert_eq!(fixture.out.take_actions(), expected);
     // A kick is in progress, so there is no second one.
     fixture.deliver(Kind::Connect, connect(conn_id(4), "u1", "third", "t"), false);
-    assert_eq!(fixture.out.take_actions(), [Action::Kick(conn_id(3), true, 2000), Action::Connack(conn_id(4), Reason::SUCCESS, 4)]);
+    assert_eq!(
+        fixture.out.take_actions(),
+        [Action::Kick(conn_id(3), true, 2000), Action::Connack(conn_id(4), Reason::SUCCESS, 4)]
+    );
 }
 
 #[test]
@@ -297,7 +317,8 @@ fn row_changed_during_lookup_is_reloaded() {
 fn refuses_muted_unknown_and_expired_sends() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
-    let muted = |_: &pb::RowKey| Some(pb::ChannelInfoRow { send_ban: true, ..pb::ChannelInfoRow::default() }.encode_to_vec());
+    let muted =
+        |_: &pb::RowKey| Some(pb::ChannelInfoRow { send_ban: true, ..pb::ChannelInfoRow::default() }.encode_to_vec());
     fixture.out.respond(&mut fixture.users, muted, (0, 0));
     fixture.out.take_actions();
     fixture.deliver(Kind::Send, send_body(conn_id(1), 1, b"x"), false);
@@ -320,7 +341,13 @@ fn ban_and_mute_expiry_follows_wall_clock() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
     let until = |until_ms| Some(pb::Bar { until_ms, ..pb::Bar::default() });
     let restricted = |_: &pb::RowKey| {
-        let row = pb::ChannelInfoRow { ban: true, banned: until(6_000), send_ban: true, muted: until(7_000), ..Default::default() };
+        let row = pb::ChannelInfoRow {
+            ban: true,
+            banned: until(6_000),
+            send_ban: true,
+            muted: until(7_000),
+            ..Default::default()
+        };
         Some(row.encode_to_vec())
     };
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
@@ -353,7 +380,8 @@ fn replayed_send_is_checked_for_duplicate() {
     fixture.deliver(Kind::Send, send_body(conn_id(1), 3, b"three"), true);
     fixture.out.respond(&mut fixture.users, |_| None, (0, 0));
     assert_eq!(fixture.out.take_actions(), [Action::Forward("u2@u1".into(), b"three".to_vec(), 4)]);
-    // Another message has the same client message number. Only the append can tell whether it is a duplicate, because it sees the payload.
+    // Another message has the same client message number. Only the append can tell whether it is a duplicate, because
+    // it sees the payload.
     fixture.deliver(Kind::Send, send_body(conn_id(1), 4, b"four"), true);
     fixture.out.respond(&mut fixture.users, |_| None, (1, 5));
     assert_eq!(fixture.out.take_actions(), [Action::Forward("u2@u1".into(), b"four".to_vec(), 5)]);
@@ -365,8 +393,12 @@ fn no_persist_replay_skips_duplicate_check() {
     fixture.deliver(Kind::Connect, connect(conn_id(1), "u1", "d", ""), false);
     fixture.respond_not_found();
     fixture.out.take_actions();
-    let body =
-        Encoder::default().encode(&Send { conn: conn_id(1), message_id: 1, flags: Flags::NO_PERSIST.get(), ..sample_send("u2", b"one") });
+    let body = Encoder::default().encode(&Send {
+        conn: conn_id(1),
+        message_id: 1,
+        flags: Flags::NO_PERSIST.get(),
+        ..sample_send("u2", b"one")
+    });
     fixture.deliver(Kind::Send, body, true);
     assert_eq!(fixture.out.take_actions(), [Action::Forward("u2@u1".into(), b"one".to_vec(), 2)]);
     assert!(fixture.out.lookups.is_empty());
@@ -383,7 +415,12 @@ fn lookup_failure_is_retried_and_rejection_refuses() {
     let (request_id, queries) = fixture.out.lookups.remove(0);
     assert_eq!(queries.len(), 1);
     let error = pb::Error { code: pb::Code::Rejected.into(), ..pb::Error::default() };
-    fixture.users.on_lookup_done(request_id, Some(vec![pb::Answer { error: Some(error), ..pb::Answer::default() }]), NOW, &mut fixture.out);
+    fixture.users.on_lookup_done(
+        request_id,
+        Some(vec![pb::Answer { error: Some(error), ..pb::Answer::default() }]),
+        NOW,
+        &mut fixture.out,
+    );
     assert_eq!(fixture.out.take_actions(), [Action::Connack(conn_id(1), Reason::SYSTEM_ERROR, 1)]);
     assert_eq!(fixture.users.waiting_count(), 0);
 }
@@ -424,7 +461,8 @@ fn conns_closed_during_restart_are_reported_before_logins() {
     fixture.deliver(Kind::SessionUp, session_up(conn_id(2), "u2"), false);
     fixture.deliver(Kind::SnapshotEnd, Bytes::new(), false);
     fixture.respond_not_found();
-    let expected = [("u1-1-0-0-0", false), ("u3-1-0-0-0", false), ("u1-1-1-1-1", true)].map(|(event, waits)| (event.to_owned(), waits));
+    let expected = [("u1-1-0-0-0", false), ("u3-1-0-0-0", false), ("u1-1-1-1-1", true)]
+        .map(|(event, waits)| (event.to_owned(), waits));
     assert_eq!(std::mem::take(&mut fixture.out.presence), expected);
     // The gateway reports an end that was handled before the restart. It is reported to the backend only once.
     fixture.deliver(Kind::Closed, conn_closed(conn_id(3), "u3"), true);
@@ -446,7 +484,8 @@ fn kick_conn_requires_matching_uid() {
     fixture.users.kick_conn("u1", conn_id(1), crate::user::kick::SILENT, NOW, &mut fixture.out);
     assert_eq!(fixture.out.take_actions(), [Action::Kick(conn_id(1), true, 2000), Action::Kick(conn_id(1), false, 0)]);
     // Only one logout is recorded.
-    let logouts: Vec<_> = fixture.users.logouts().latest("u1", 9).iter().map(|logout| (logout.cause(), logout.at_ms)).collect();
+    let logouts: Vec<_> =
+        fixture.users.logouts().latest("u1", 9).iter().map(|logout| (logout.cause(), logout.at_ms)).collect();
     assert_eq!((logouts, fixture.users.logouts().latest("u2", 9)), (vec![(LogoutCause::Kicked, 5_000)], vec![]));
 }
 
@@ -462,7 +501,8 @@ fn device_is_included_while_send_hook_is_active() {
     assert_eq!(fixture.out.devices, ["phone"]);
 }
 
-/// The api distinguishes them by `client_seq`. It has to, because users may not edit what a backend wrote in their name.
+/// The api distinguishes them by `client_seq`. It has to, because users may not edit what a backend wrote in their
+/// name.
 #[test]
 fn client_messages_have_nonzero_client_seq() {
     let mut fixture = Fixture::new(Rules::default()).with_snapshot();
@@ -513,5 +553,9 @@ fn tokenless_visitor_can_only_send_to_own_channels() {
         panic!("whoever shows a token is a user like others")
     };
     fixture.deliver(Kind::Send, send(conn_id(1), "ann", person), false);
-    assert_eq!(fixture.out.take_actions(), [refused(conn_id(1))], "the older connection without a token stays restricted");
+    assert_eq!(
+        fixture.out.take_actions(),
+        [refused(conn_id(1))],
+        "the older connection without a token stays restricted"
+    );
 }

@@ -1,5 +1,5 @@
-//! Reads the data of a channel from the backend before a user reads the channel. Otherwise the members of a channel without new messages would never
-//! change.
+//! Reads the data of a channel from the backend before a user reads the channel. Otherwise the members of a channel
+//! without new messages would never change.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,8 @@ use wk_types::{ChannelKey, ChannelType};
 use super::{ChannelPuller, log_failure};
 use crate::limits::{ON_READ_CHANNELS_MAX, ON_READ_PULL_CONCURRENCY, PULL_TIMEOUT};
 
-/// Time at which the backend was last asked for a channel. It is locked during the request, so that other readers wait for the same response.
+/// Time at which the backend was last asked for a channel. It is locked during the request, so that other readers wait
+/// for the same response.
 type LastPull = Arc<tokio::sync::Mutex<Option<Instant>>>;
 
 /// Requests for channel data on behalf of readers. They have their own limit, so that they cannot delay messages.
@@ -33,13 +34,19 @@ impl std::fmt::Debug for OnReadPuller {
 
 impl OnReadPuller {
     pub(super) fn new(puller: ChannelPuller) -> Arc<Self> {
-        Arc::new(Self { puller, permits: Arc::new(Semaphore::new(ON_READ_PULL_CONCURRENCY)), last_pulls: Mutex::default() })
+        Arc::new(Self {
+            puller,
+            permits: Arc::new(Semaphore::new(ON_READ_PULL_CONCURRENCY)),
+            last_pulls: Mutex::default(),
+        })
     }
 
-    /// Updates the stored data of those channels for which the backend was not asked within `age_max`. If it does not answer in time, the stored data
-    /// stays valid.
+    /// Updates the stored data of those channels for which the backend was not asked within `age_max`. If it does not
+    /// answer in time, the stored data stays valid.
     pub async fn refresh(self: &Arc<Self>, channels: impl Iterator<Item = ChannelKey>, age_max: Duration) {
-        let is_pullable = |channel: &ChannelKey| !matches!(channel.kind, ChannelType::PERSON | ChannelType::AGENT | ChannelType::TEMP);
+        let is_pullable = |channel: &ChannelKey| {
+            !matches!(channel.kind, ChannelType::PERSON | ChannelType::AGENT | ChannelType::TEMP)
+        };
         let refreshes = join_all(channels.filter(is_pullable).map(|channel| self.refresh_one(channel, age_max)));
         if timeout(PULL_TIMEOUT, refreshes).await.is_err() {
             tracing::debug!("a reader gets the stored members, because the datasource is slow");
@@ -58,7 +65,8 @@ impl OnReadPuller {
         // In its own task, because a reader who disconnects must not cancel the request.
         let task = tokio::spawn(async move {
             let _guards = (permit, pulled_at);
-            if let Err(failure) = this.puller.refresh(ChannelTarget::new_unvalidated(&channel.id, channel.kind.0)).await {
+            if let Err(failure) = this.puller.refresh(ChannelTarget::new_unvalidated(&channel.id, channel.kind.0)).await
+            {
                 log_failure(&failure, &channel.id, channel.kind.0);
             }
         });

@@ -51,7 +51,8 @@ async fn moderation_handler(requests: Arc<Mutex<Vec<usize>>>, body: Body) -> (St
     if has_payload("bGF0ZQ==") {
         std::future::pending::<()>().await;
     }
-    let decisions: Vec<Value> = messages.iter().map(|message| serde_json::json!({"allow": message["payload"] != "YmFk"})).collect();
+    let decisions: Vec<Value> =
+        messages.iter().map(|message| serde_json::json!({"allow": message["payload"] != "YmFk"})).collect();
     (StatusCode::OK, serde_json::to_string(&decisions).expect("json"))
 }
 
@@ -82,7 +83,8 @@ async fn failed_batch_is_bisected_to_isolate_a_bad_message() {
     assert_eq!(sizes, [1, 1, 2, 2, 4]);
     // The deadline of all checks has passed, so nothing is asked again.
     requests.lock().clear();
-    let decisions = client.check_until(&hook_requests(&[b"late", b"hi"]), Instant::now() + Duration::from_secs(5)).await;
+    let decisions =
+        client.check_until(&hook_requests(&[b"late", b"hi"]), Instant::now() + Duration::from_secs(5)).await;
     assert_eq!((decisions, requests.lock().len()), (vec![None, None], 1));
 }
 
@@ -102,7 +104,8 @@ async fn retries_while_the_backend_restarts() {
 #[tokio::test]
 async fn connection_error_omits_the_url_secret() {
     let addr = ReservedPort::new().unwrap();
-    let client = HookClient::new(format!("http://{addr}/ask?key=hunter2"), LONG_TIMEOUT, &[], LastResponse::default()).unwrap();
+    let client =
+        HookClient::new(format!("http://{addr}/ask?key=hunter2"), LONG_TIMEOUT, &[], LastResponse::default()).unwrap();
     let fault = client.post_once(Bytes::new()).await.unwrap_err();
     let logged = format!("{fault:?} {:?}", std::error::Error::source(&fault).map(ToString::to_string));
     assert!(matches!(fault, HookFault::Http(_)) && !logged.contains("hunter2"), "{logged}");
@@ -126,7 +129,8 @@ async fn requests_are_signed() {
         let signed_prefix = [header("webhook-id"), ".", header("webhook-timestamp"), "."].concat();
         let signature = header("webhook-signature").strip_prefix("v1,").and_then(|text| STANDARD.decode(text).ok());
         let key = hmac::Key::new(hmac::HMAC_SHA256, KEY);
-        let is_valid = hmac::verify(&key, &[signed_prefix.as_bytes(), &body].concat(), &signature.unwrap_or_default()).is_ok();
+        let is_valid =
+            hmac::verify(&key, &[signed_prefix.as_bytes(), &body].concat(), &signature.unwrap_or_default()).is_ok();
         format!(r#"[{{"allow":{is_valid}}}]"#)
     };
     tokio::spawn(async move { axum::serve(listener, Router::new().route("/ask", post(handler))).await });

@@ -10,8 +10,8 @@ use wk_journal::{Failure, FailureKind};
 
 use super::requests::{DeliveryUnit, Notice, Owner, RequestRules, can_split};
 
-/// A list of [`DeliveryUnit`]s (messages or events) that are sent in order, as many per request as the endpoint accepts. A unit *fails alone* if a request
-/// with only this unit fails. Such a unit gets a batch of its own.
+/// A list of [`DeliveryUnit`]s (messages or events) that are sent in order, as many per request as the endpoint
+/// accepts. A unit *fails alone* if a request with only this unit fails. Such a unit gets a batch of its own.
 pub(super) struct Batch {
     units: VecDeque<DeliveryUnit>,
     sizer: BatchSizer,
@@ -120,10 +120,14 @@ impl Batch {
         accepted
     }
 
-    /// Handles a failed request. Returns true if the request had a single unit, so that either this unit or the endpoint is at fault.
+    /// Handles a failed request. Returns true if the request had a single unit, so that either this unit or the
+    /// endpoint is at fault.
     pub(super) fn on_failed(&mut self, failure: &Failure, now: Instant) -> bool {
         let is_oversized = matches!(failure.kind, FailureKind::Overloaded | FailureKind::TooLarge);
-        if is_oversized && self.request_len == 1 && self.units.front().is_some_and(|unit| can_split(unit, self.chunk_count)) {
+        if is_oversized
+            && self.request_len == 1
+            && self.units.front().is_some_and(|unit| can_split(unit, self.chunk_count))
+        {
             (self.chunk_count, self.resume_at) = (self.chunk_count * 2, Some(now));
             return false;
         }
@@ -192,9 +196,21 @@ mod tests {
 
     fn online_unit(conn_id: u64) -> DeliveryUnit {
         let (conn, device_flag) = (ConnId(conn_id), DeviceFlag(0));
-        let event =
-            OnlineNotice { conn, online: true, device_flag, device_conn_count: 1, total_conn_count: 1, last_spooled_ms: 0, uid: "u" };
-        vec![Notice::new(Kind::Online, Encoder::default().encode(&event), Owner::Spool((conn_id, 1)), RequestRules::Online)]
+        let event = OnlineNotice {
+            conn,
+            online: true,
+            device_flag,
+            device_conn_count: 1,
+            total_conn_count: 1,
+            last_spooled_ms: 0,
+            uid: "u",
+        };
+        vec![Notice::new(
+            Kind::Online,
+            Encoder::default().encode(&event),
+            Owner::Spool((conn_id, 1)),
+            RequestRules::Online,
+        )]
     }
 
     fn conn_ids<'a>(units: impl IntoIterator<Item = &'a DeliveryUnit>) -> Vec<u64> {
@@ -227,6 +243,9 @@ mod tests {
     #[test]
     fn expired_units_are_removed() {
         let mut batch = Batch::new((1..=4).map(online_unit).collect(), RequestRules::Online);
-        assert_eq!((conn_ids(&batch.remove_expired(3, Instant::now())), conn_ids(batch.next_request())), (vec![1, 2], vec![3, 4]));
+        assert_eq!(
+            (conn_ids(&batch.remove_expired(3, Instant::now())), conn_ids(batch.next_request())),
+            (vec![1, 2], vec![3, 4])
+        );
     }
 }

@@ -1,8 +1,8 @@
-//! Queue that sends one type of notice (`msg.offline` or `user.onlinestatus`) to one endpoint. Notices that have to wait are stored in the cluster's
-//! *spool*.
+//! Queue that sends one type of notice (`msg.offline` or `user.onlinestatus`) to one endpoint. Notices that have to
+//! wait are stored in the cluster's *spool*.
 //!
-//! A [`DeliveryUnit`] is one message or event. It *fails alone* if a request with only this unit fails. Other units are then sent as *probes*, to find out
-//! whether the unit or the endpoint is at fault.
+//! A [`DeliveryUnit`] is one message or event. It *fails alone* if a request with only this unit fails. Other units are
+//! then sent as *probes*, to find out whether the unit or the endpoint is at fault.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -34,14 +34,16 @@ use crate::webhook::sender::WebhookRequest;
 mod refresh_step;
 mod spooling;
 
-/// Time for requests in flight to finish when the process stops. After this time, their notices are written to the spool.
+/// Time for requests in flight to finish when the process stops. After this time, their notices are written to the
+/// spool.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 /// While the endpoint accepts nothing, the queue pauses after this many probes.
 const PROBES_PER_BACKOFF: usize = 3;
 /// After this many failed probes, [`PROBE_PAGE_NOTICES`] more notices may be read into memory.
 const PROBES_PER_PAGE: usize = 3 * PROBES_PER_BACKOFF;
 const PROBE_PAGE_NOTICES: usize = 64;
-/// Interval at which the spool is checked for rows that are too old or too many, and for rows that other processes left.
+/// Interval at which the spool is checked for rows that are too old or too many, and for rows that other processes
+/// left.
 const SPOOL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 static FAILURE_LOG_LIMIT: LogRateLimiter = LogRateLimiter::every(Duration::from_secs(5));
@@ -104,7 +106,8 @@ pub(super) struct NoticeQueue {
     abandoned: Vec<AbandonedUnit>,
     /// The spool may have rows that are not in `queue`.
     has_spool_backlog: bool,
-    /// Last row that was read. `None`: the next read begins with the oldest row, because other processes may have written some.
+    /// Last row that was read. `None`: the next read begins with the oldest row, because other processes may have
+    /// written some.
     read_cursor: Option<RowPosition>,
     /// Number of unfinished notices for each row that was read. At 0 the row can be removed.
     row_refcounts: HashMap<RowPosition, usize>,
@@ -226,7 +229,8 @@ impl NoticeQueue {
         };
         if spooled_until_ms > 0 {
             // The worker itself has written its earlier notices to the spool.
-            let should_keep = |notice: &Notice| !matches!(&notice.owner, Owner::Worker(other) if other.worker == unsettled.worker);
+            let should_keep =
+                |notice: &Notice| !matches!(&notice.owner, Owner::Worker(other) if other.worker == unsettled.worker);
             self.queue.retain(should_keep);
             self.deferred.retain(should_keep);
             self.store.advance_past(spooled_until_ms);
@@ -246,12 +250,14 @@ impl NoticeQueue {
         self.batches.len() - suspects < self.rules.concurrency() && suspects < WEBHOOK_SUSPECTS_MAX
     }
 
-    /// Whether rows of the spool may be read. If nothing was accepted for a minute, only a few are read, because notices in memory cannot be written
-    /// back when the disk is full. But the endpoint may be refusing only the notices in memory, and would accept later ones. So the limit grows after
-    /// every [`PROBES_PER_PAGE`] failed probes.
+    /// Whether rows of the spool may be read. If nothing was accepted for a minute, only a few are read, because
+    /// notices in memory cannot be written back when the disk is full. But the endpoint may be refusing only the
+    /// notices in memory, and would accept later ones. So the limit grows after every [`PROBES_PER_PAGE`] failed
+    /// probes.
     fn can_read_spool(&self) -> bool {
         let is_down = self.is_probing() && self.last_accepted_at.is_none_or(|at| at.elapsed() > SPOOL_CHECK_INTERVAL);
-        let limit = if is_down { self.probe_count / PROBES_PER_PAGE * PROBE_PAGE_NOTICES } else { SPOOL_READ_AHEAD_MAX };
+        let limit =
+            if is_down { self.probe_count / PROBES_PER_PAGE * PROBE_PAGE_NOTICES } else { SPOOL_READ_AHEAD_MAX };
         self.queue.is_empty() || self.queue.len() < limit.min(SPOOL_READ_AHEAD_MAX)
     }
 
@@ -267,7 +273,11 @@ impl NoticeQueue {
     /// Starts as many requests as allowed. Returns when the next one can start.
     fn start_requests(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        let due = self.batches.iter().filter(|(_, batch)| batch.resume_at().is_some_and(|at| at <= now)).map(|(batch_id, _)| *batch_id);
+        let due = self
+            .batches
+            .iter()
+            .filter(|(_, batch)| batch.resume_at().is_some_and(|at| at <= now))
+            .map(|(batch_id, _)| *batch_id);
         for batch_id in due.collect::<Vec<_>>() {
             self.send_batch(batch_id);
         }
@@ -294,7 +304,8 @@ impl NoticeQueue {
 
     /// Returns the units of the next batch.
     fn next_step(&mut self, now: Instant) -> NextStep {
-        let busy_keys: HashSet<u64> = self.batches.values().flat_map(Batch::notices).map(|notice| notice.ordering_key).collect();
+        let busy_keys: HashSet<u64> =
+            self.batches.values().flat_map(Batch::notices).map(|notice| notice.ordering_key).collect();
         self.last_batch_id += 1;
         if !self.is_probing() {
             return self.rules.take_next(&mut self.queue, now, busy_keys);
@@ -307,7 +318,9 @@ impl NoticeQueue {
             return NextStep::Wait(self.next_probe_at);
         }
         let any_unit = self.batches.values().any(|batch| batch.should_probe(now));
-        let Some((unit, earlier_count)) = RequestRules::take_probe(&mut self.queue, &busy_keys, any_unit, self.probe_count) else {
+        let Some((unit, earlier_count)) =
+            RequestRules::take_probe(&mut self.queue, &busy_keys, any_unit, self.probe_count)
+        else {
             return NextStep::Empty;
         };
         self.probe = Some((self.last_batch_id, earlier_count));
@@ -322,7 +335,8 @@ impl NoticeQueue {
                 self.batches.insert(batch_id, batch);
                 return;
             }
-            let (encoded, chunk_count) = self.rules.encode(&batch.next_request(), batch.chunk_count, WEBHOOK_BODY_BYTES_MAX);
+            let (encoded, chunk_count) =
+                self.rules.encode(&batch.next_request(), batch.chunk_count, WEBHOOK_BODY_BYTES_MAX);
             batch.chunk_count = chunk_count;
             let bodies = match encoded {
                 EncodeResult::Bodies(bodies) => bodies,
@@ -346,7 +360,9 @@ impl NoticeQueue {
             self.in_flight.spawn(async move {
                 let mut outcome = Ok(());
                 for body in bodies {
-                    outcome = endpoint.send(&WebhookRequest { event, body, for_agent: false, replay_id: None, isolated }).await;
+                    outcome = endpoint
+                        .send(&WebhookRequest { event, body, for_agent: false, replay_id: None, isolated })
+                        .await;
                     if outcome.is_err() {
                         break;
                     }
@@ -358,7 +374,9 @@ impl NoticeQueue {
     }
 
     fn on_response(&mut self, result: Result<RequestResult, JoinError>) {
-        let Ok(RequestResult { batch_id, request_seq, accepted_seq: accepted, outcome, elapsed }) = result else { return };
+        let Ok(RequestResult { batch_id, request_seq, accepted_seq: accepted, outcome, elapsed }) = result else {
+            return;
+        };
         let now = Instant::now();
         if outcome.is_ok() {
             self.on_accepted(request_seq, now);
@@ -409,12 +427,14 @@ impl NoticeQueue {
         self.probe_backoff.reset_backoff();
     }
 
-    /// Handles a unit that failed when it was sent alone. It stays in its batch and blocks later notices with its key. If another unit had already
-    /// failed alone and nothing was accepted since, this one goes back to the queue.
+    /// Handles a unit that failed when it was sent alone. It stays in its batch and blocks later notices with its key.
+    /// If another unit had already failed alone and nothing was accepted since, this one goes back to the queue.
     fn on_isolated_failure(&mut self, batch_id: u64, mut batch: Batch, failure: &Failure, request_seqs: RequestSeqs) {
         let now = Instant::now();
-        let earlier_count =
-            self.probe.take_if(|(probe_batch_id, _)| *probe_batch_id == batch_id).map_or(0, |(_, earlier_count)| earlier_count);
+        let earlier_count = self
+            .probe
+            .take_if(|(probe_batch_id, _)| *probe_batch_id == batch_id)
+            .map_or(0, |(_, earlier_count)| earlier_count);
         let was_probing = self.is_probing();
         self.is_failing = true;
         if !batch.is_suspect() && was_probing {
@@ -443,8 +463,12 @@ impl NoticeQueue {
     /// Puts units back to the front of the queue, behind `earlier_count` notices with the same key.
     fn requeue(&mut self, units: Vec<DeliveryUnit>, earlier_count: usize) {
         for notice in units.into_iter().flatten().rev() {
-            let same_key =
-                self.queue.iter().enumerate().filter(|(_, other)| other.ordering_key == notice.ordering_key).map(|(index, _)| index + 1);
+            let same_key = self
+                .queue
+                .iter()
+                .enumerate()
+                .filter(|(_, other)| other.ordering_key == notice.ordering_key)
+                .map(|(index, _)| index + 1);
             let index = if earlier_count == 0 { 0 } else { same_key.take(earlier_count).last().unwrap_or(0) };
             self.queue.insert(index, notice);
         }
@@ -477,11 +501,15 @@ impl NoticeQueue {
     }
 
     fn next_wakeup(&self, wake_at: Option<Instant>) -> Instant {
-        let spill_at =
-            self.oldest_unsettled_at.map(|received_at| (received_at + SPILL_DELAY).max(self.store_retry_at).max(self.spill_retry_at));
+        let spill_at = self
+            .oldest_unsettled_at
+            .map(|received_at| (received_at + SPILL_DELAY).max(self.store_retry_at).max(self.spill_retry_at));
         let now = Instant::now();
         let retry_at = [self.store_retry_at, self.dead_letter_retry_at].into_iter().filter(|at| *at > now).min();
-        [wake_at, spill_at, retry_at].into_iter().flatten().fold(self.next_check_at.max(self.store_retry_at), Instant::min)
+        [wake_at, spill_at, retry_at]
+            .into_iter()
+            .flatten()
+            .fold(self.next_check_at.max(self.store_retry_at), Instant::min)
     }
 
     /// Does the work on the spool and the dead letters that is due.
@@ -493,7 +521,9 @@ impl NoticeQueue {
         if now >= self.dead_letter_retry_at {
             self.store_dead_letters().await;
         }
-        if now >= self.spill_retry_at && self.oldest_unsettled_at.is_some_and(|received_at| received_at + spill_delay <= now) {
+        if now >= self.spill_retry_at
+            && self.oldest_unsettled_at.is_some_and(|received_at| received_at + spill_delay <= now)
+        {
             self.spill(spill_delay).await;
         }
         self.delete_finished_rows().await;

@@ -1,5 +1,5 @@
-//! Keeps `msg.offline` current: a notice that has waited gets the present text, loses the receivers who have read the message, and is dropped if the
-//! message was deleted. Does no I/O.
+//! Keeps `msg.offline` current: a notice that has waited gets the present text, loses the receivers who have read the
+//! message, and is dropped if the message was deleted. Does no I/O.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::ChannelType;
 use wk_types::channel::{CMD_SUFFIX, internal_id};
 
-/// Age below which a message counts as unread by its offline receivers, so that their read positions need not be looked up.
+/// Age below which a message counts as unread by its offline receivers, so that their read positions need not be looked
+/// up.
 pub(super) const UNREAD_WINDOW: Duration = Duration::from_secs(2);
 
 /// What is known about changes at one moment.
@@ -28,7 +29,8 @@ pub(super) struct RefreshContext {
 
 /// Returns what to compare with the stored message before the notice is sent. `None`: the notice is certainly current.
 pub(super) fn query_if_stale(body: &[u8], ctx: RefreshContext) -> Option<pb::MessageCopy> {
-    let OfflineNotice { message_seq, timestamp_s, channel_type, channel_id, message, receivers } = OfflineNotice::decode(body).ok()?;
+    let OfflineNotice { message_seq, timestamp_s, channel_type, channel_id, message, receivers } =
+        OfflineNotice::decode(body).ok()?;
     let stored_ms = timestamp_s.saturating_mul(1_000);
     let has_waited = u128::from(ctx.now_ms.abs_diff(stored_ms)) >= ctx.unread_window.as_millis();
     if message_seq == 0 || !has_waited && ctx.last_change_ms < stored_ms {
@@ -44,7 +46,8 @@ pub(super) fn query_if_stale(body: &[u8], ctx: RefreshContext) -> Option<pb::Mes
     })
 }
 
-/// Returns the log of a message from the channel id in its `msg.offline`. `is_command`: a backend has sent it with `sync_once`.
+/// Returns the log of a message from the channel id in its `msg.offline`. `is_command`: a backend has sent it with
+/// `sync_once`.
 pub(crate) fn resolve_log(kind: ChannelType, channel_id: &str, from_uid: &str, is_command: bool) -> pb::ChannelRef {
     let suffix = if is_command && kind != ChannelType::TEMP { CMD_SUFFIX } else { "" };
     pb::ChannelRef { id: format!("{}{suffix}", internal_id(kind, channel_id, from_uid)), r#type: kind.0.into() }
@@ -59,9 +62,11 @@ pub(super) fn apply_changes(body: &[u8], current: &pb::Current) -> Option<Bytes>
     let payload = stored_message.map_or(old.message.payload, |stored_message| stored_message.message.payload);
     // The readers have the order of the receivers.
     let mut readers = current.readers.iter().peekable();
-    let (count, list) =
-        Receivers::encode_list(old.receivers.iter().filter(|uid| readers.next_if(|reader| reader == uid).is_none() && !current.deleted));
+    let (count, list) = Receivers::encode_list(
+        old.receivers.iter().filter(|uid| readers.next_if(|reader| reader == uid).is_none() && !current.deleted),
+    );
     let mut new = BytesMut::new();
-    OfflineNotice { message: Message { payload, ..old.message }, receivers: Receivers::new(count, &list), ..old }.encode(&mut new);
+    OfflineNotice { message: Message { payload, ..old.message }, receivers: Receivers::new(count, &list), ..old }
+        .encode(&mut new);
     Some(new.freeze())
 }

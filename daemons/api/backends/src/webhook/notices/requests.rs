@@ -57,7 +57,8 @@ pub(super) type DeliveryUnit = Vec<Notice>;
 impl Notice {
     pub(super) fn new(kind: Kind, body: Bytes, owner: Owner, rules: RequestRules) -> Self {
         let message = if kind == Kind::Offline { OfflineNotice::decode(&body).ok() } else { None };
-        let should_merge = message.is_some_and(|offline| offline.channel_type != ChannelType::PERSON || rules.units_per_request() > 1);
+        let should_merge =
+            message.is_some_and(|offline| offline.channel_type != ChannelType::PERSON || rules.units_per_request() > 1);
         let ready_at = match &owner {
             Owner::Worker(unsettled) if should_merge => Some(unsettled.received_at + MERGE_DELAY),
             _ => None,
@@ -74,7 +75,11 @@ impl Notice {
 
     /// Number of users in the notice.
     fn receiver_count(&self) -> usize {
-        if self.message_id == 0 { 0 } else { OfflineNotice::decode(&self.body).map_or(0, |offline| offline.receivers.iter().count()) }
+        if self.message_id == 0 {
+            0
+        } else {
+            OfflineNotice::decode(&self.body).map_or(0, |offline| offline.receivers.iter().count())
+        }
     }
 }
 
@@ -142,11 +147,11 @@ impl RequestRules {
         if units.is_empty() { ready_at.map_or(NextStep::Empty, NextStep::Wait) } else { NextStep::Send(units) }
     }
 
-    /// Takes one unit from the queue as a *probe*, to test whether the endpoint refuses everything or only certain units. Also returns the number of
-    /// earlier notices with the same key.
+    /// Takes one unit from the queue as a *probe*, to test whether the endpoint refuses everything or only certain
+    /// units. Also returns the number of earlier notices with the same key.
     ///
-    /// Normally the candidates are the first unit of each key that is not in `busy_keys`. If `any_unit` is set, all units are candidates in two of every three
-    /// rounds. Each `round` picks a different candidate.
+    /// Normally the candidates are the first unit of each key that is not in `busy_keys`. If `any_unit` is set, all
+    /// units are candidates in two of every three rounds. Each `round` picks a different candidate.
     pub(super) fn take_probe(
         queue: &mut VecDeque<Notice>,
         busy_keys: &HashSet<u64>,
@@ -154,7 +159,8 @@ impl RequestRules {
         round: usize,
     ) -> Option<(DeliveryUnit, usize)> {
         let mut seen_keys = busy_keys.clone();
-        let first_per_key: Vec<_> = queue.iter().enumerate().filter(|(_, notice)| seen_keys.insert(notice.ordering_key)).collect();
+        let first_per_key: Vec<_> =
+            queue.iter().enumerate().filter(|(_, notice)| seen_keys.insert(notice.ordering_key)).collect();
         // A channel with many refused units must not take all probes from the others.
         let candidates = if any_unit && (first_per_key.is_empty() || !round.is_multiple_of(3)) {
             queue.iter().enumerate().collect()
@@ -169,9 +175,14 @@ impl RequestRules {
         Some((take_unit(queue, index), earlier_count))
     }
 
-    /// Builds the bodies for these units, each of at most `bytes_max`. The receivers of one message are divided into at least `chunk_count` bodies. Also
-    /// returns the number of chunks that was used.
-    pub(super) fn encode(self, units: &[&DeliveryUnit], mut chunk_count: usize, bytes_max: usize) -> (EncodeResult, usize) {
+    /// Builds the bodies for these units, each of at most `bytes_max`. The receivers of one message are divided into at
+    /// least `chunk_count` bodies. Also returns the number of chunks that was used.
+    pub(super) fn encode(
+        self,
+        units: &[&DeliveryUnit],
+        mut chunk_count: usize,
+        bytes_max: usize,
+    ) -> (EncodeResult, usize) {
         loop {
             let bodies = self.build_bodies(units, chunk_count);
             let is_oversized = bodies.iter().any(|body| body.len() > bytes_max);
@@ -187,16 +198,20 @@ impl RequestRules {
     /// Whether the endpoint wants events like this one.
     pub(super) fn is_wanted(self, body: &[u8]) -> bool {
         let Self::Offline { types, .. } = self else { return true };
-        types == ChannelTypeSet::ALL || OfflineNotice::decode(body).is_ok_and(|offline| types.contains(offline.channel_type.0))
+        types == ChannelTypeSet::ALL
+            || OfflineNotice::decode(body).is_ok_and(|offline| types.contains(offline.channel_type.0))
     }
 
     fn build_bodies(self, units: &[&DeliveryUnit], chunk_count: usize) -> Vec<Bytes> {
         let encoded = match self {
             Self::Offline { compress_above, node, types, batch } => {
-                let parts =
-                    units.iter().map(|unit| unit.iter().filter_map(|notice| OfflineNotice::decode(&notice.body).ok()).collect::<Vec<_>>());
-                let subscribed = parts.filter(|parts| parts.first().is_some_and(|first| types.contains(first.channel_type.0)));
-                let payloads: Vec<_> = subscribed.flat_map(|parts| offline_payloads(&parts, compress_above, node, chunk_count)).collect();
+                let parts = units.iter().map(|unit| {
+                    unit.iter().filter_map(|notice| OfflineNotice::decode(&notice.body).ok()).collect::<Vec<_>>()
+                });
+                let subscribed =
+                    parts.filter(|parts| parts.first().is_some_and(|first| types.contains(first.channel_type.0)));
+                let payloads: Vec<_> =
+                    subscribed.flat_map(|parts| offline_payloads(&parts, compress_above, node, chunk_count)).collect();
                 match batch {
                     Some(_) if chunk_count == 1 && !payloads.is_empty() => vec![serde_json::to_vec(&payloads)],
                     Some(_) => payloads.iter().map(|payload| serde_json::to_vec(&[payload])).collect(),
@@ -253,16 +268,31 @@ struct OfflinePayload<'a> {
 }
 
 /// Divides the receivers into chunks, and returns the message once for each chunk.
-fn offline_payloads<'a>(parts: &[OfflineNotice<'a>], compress_above: usize, node: NodeId, chunk_count: usize) -> Vec<OfflinePayload<'a>> {
+fn offline_payloads<'a>(
+    parts: &[OfflineNotice<'a>],
+    compress_above: usize,
+    node: NodeId,
+    chunk_count: usize,
+) -> Vec<OfflinePayload<'a>> {
     let Some(first) = parts.first() else { return Vec::new() };
-    let stored_message =
-        StoredMessage { message_seq: first.message_seq, timestamp_s: first.timestamp_s, message: first.message, last_edit: None };
+    let stored_message = StoredMessage {
+        message_seq: first.message_seq,
+        timestamp_s: first.timestamp_s,
+        message: first.message,
+        last_edit: None,
+    };
     let mut seen = HashSet::new();
-    let receivers: Vec<&str> = parts.iter().flat_map(|part| part.receivers.iter()).filter(|uid| seen.insert(*uid)).collect();
+    let receivers: Vec<&str> =
+        parts.iter().flat_map(|part| part.receivers.iter()).filter(|uid| seen.insert(*uid)).collect();
     let to_payload = |to_uids: &[&'a str]| {
         let message = MessageResp::from_stored_verbatim(first.channel_id, first.channel_type, &stored_message);
-        let uncompressed =
-            |to_uids| OfflinePayload { message, to_uids, compress: "", compress_to_uids: String::new(), source_id: u64::from(node.0) };
+        let uncompressed = |to_uids| OfflinePayload {
+            message,
+            to_uids,
+            compress: "",
+            compress_to_uids: String::new(),
+            source_id: u64::from(node.0),
+        };
         if to_uids.len() <= compress_above {
             return Some(uncompressed(to_uids.to_vec()));
         }
@@ -281,7 +311,12 @@ fn gzip(bytes: &[u8]) -> Option<Vec<u8>> {
 /// COMPAT: the connection id in the event is the one that `/connz` shows. Backends read it as a signed 64-bit number.
 fn format_online_event(event: &OnlineNotice<'_>) -> String {
     let OnlineNotice { uid, device_flag, online, conn, device_conn_count, total_conn_count, .. } = event;
-    format!("{uid}-{}-{}-{}-{device_conn_count}-{total_conn_count}", device_flag.0, u8::from(*online), conn.node_local_id())
+    format!(
+        "{uid}-{}-{}-{}-{device_conn_count}-{total_conn_count}",
+        device_flag.0,
+        u8::from(*online),
+        conn.node_local_id()
+    )
 }
 
 #[cfg(test)]
@@ -320,7 +355,13 @@ mod tests {
         });
         let owner = received_at.map_or(Owner::Spool((1, 1)), |received_at| {
             let settle = Box::new(|| {});
-            Owner::Worker(UnsettledNotice { kind: Kind::Offline, body: body.clone(), worker: String::new(), received_at, settle })
+            Owner::Worker(UnsettledNotice {
+                kind: Kind::Offline,
+                body: body.clone(),
+                worker: String::new(),
+                received_at,
+                settle,
+            })
         });
         Notice::new(Kind::Offline, body, owner, RULES)
     }
@@ -337,7 +378,8 @@ mod tests {
         rules.take_next(queue, now, HashSet::new())
     }
 
-    const RULES: RequestRules = RequestRules::Offline { compress_above: 2, node: NodeId(1001), types: ChannelTypeSet::ALL, batch: None };
+    const RULES: RequestRules =
+        RequestRules::Offline { compress_above: 2, node: NodeId(1001), types: ChannelTypeSet::ALL, batch: None };
 
     #[test]
     fn parts_of_one_message_are_merged_after_the_delay() {
@@ -345,10 +387,14 @@ mod tests {
         let group = |id, uids: &[&str]| notice(id, ChannelType::GROUP, uids, Some(now));
         let person = notice(2, ChannelType::PERSON, &["u2"], Some(now));
         let mut queue: VecDeque<Notice> = [group(1, &["a"]), person, group(3, &["x"]), group(1, &["b", "a"])].into();
-        let NextStep::Send(units) = take_next(RULES, &mut queue, now) else { unreachable!("a person's message waits for nobody") };
+        let NextStep::Send(units) = take_next(RULES, &mut queue, now) else {
+            unreachable!("a person's message waits for nobody")
+        };
         assert_eq!((units.len(), body_json(RULES, &units)["message_id"].as_i64()), (1, Some(2)));
         assert!(matches!(take_next(RULES, &mut queue, now), NextStep::Wait(deadline) if deadline == now + MERGE_DELAY));
-        let NextStep::Send(units) = take_next(RULES, &mut queue, now + MERGE_DELAY) else { unreachable!("the time is over") };
+        let NextStep::Send(units) = take_next(RULES, &mut queue, now + MERGE_DELAY) else {
+            unreachable!("the time is over")
+        };
         assert_eq!(body_json(RULES, &units)["to_uids"], serde_json::json!(["a", "b"]));
         assert_eq!(queue.len(), 1);
     }
@@ -356,12 +402,19 @@ mod tests {
     #[test]
     fn batch_is_an_array_of_subscribed_channel_types() {
         let now = Instant::now();
-        let rules = RequestRules::Offline { compress_above: 9, node: NodeId(1), types: ChannelTypeSet::new(&[2]), batch: Some(2) };
+        let rules = RequestRules::Offline {
+            compress_above: 9,
+            node: NodeId(1),
+            types: ChannelTypeSet::new(&[2]),
+            batch: Some(2),
+        };
         let notice = |id, kind, uid| notice(id, kind, &[uid], Some(now));
         let (group, person) = (ChannelType::GROUP, ChannelType::PERSON);
         let mut queue: VecDeque<Notice> =
             [notice(1, group, "a"), notice(2, person, "b"), notice(1, group, "c"), notice(3, group, "d")].into();
-        let NextStep::Send(units) = take_next(rules, &mut queue, now + MERGE_DELAY) else { unreachable!("all are due") };
+        let NextStep::Send(units) = take_next(rules, &mut queue, now + MERGE_DELAY) else {
+            unreachable!("all are due")
+        };
         let value = body_json(rules, &units);
         assert_eq!((value.as_array().map(Vec::len), &value[0]["to_uids"]), (Some(1), &serde_json::json!(["a", "c"])));
         assert!(queue.len() == 1 && first_body(rules, &[vec![self::notice(4, person, &["b"], None)]]).is_none());
@@ -370,10 +423,17 @@ mod tests {
     #[test]
     fn offline_payload_keeps_sender_and_channel_ids() {
         let units = [vec![notice(7, ChannelType::PERSON, &["u2"], None)]];
-        assert_eq!(body_json(RULES, &units).to_string().len(), first_body(RULES, &units).expect("a body").len(), "no field comes twice");
+        assert_eq!(
+            body_json(RULES, &units).to_string().len(),
+            first_body(RULES, &units).expect("a body").len(),
+            "no field comes twice"
+        );
         let value = body_json(RULES, &units);
         assert_eq!((&value["from_uid"], &value["channel_id"]), (&"____system".into(), &"u2".into()));
-        assert_eq!((&value["message_seq"], &value["source_id"], value.get("compress")), (&4.into(), &1001.into(), None));
+        assert_eq!(
+            (&value["message_seq"], &value["source_id"], value.get("compress")),
+            (&4.into(), &1001.into(), None)
+        );
         assert!(first_body(RULES, &[vec![notice(7, ChannelType::PERSON, &[], None)]]).is_none());
     }
 
@@ -393,7 +453,12 @@ mod tests {
         let uids: Vec<String> = (0..100_000).map(|index| format!("a-user-with-a-long-name-{index:030}")).collect();
         let names: Vec<&str> = uids.iter().map(String::as_str).collect();
         let unit = vec![notice(7, ChannelType::GROUP, &names, None)];
-        let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+        let rules = RequestRules::Offline {
+            compress_above: usize::MAX,
+            node: NodeId(1),
+            types: ChannelTypeSet::ALL,
+            batch: None,
+        };
         let (EncodeResult::Bodies(bodies), chunk_count) = rules.encode(&[&unit], 1, 7 << 19) else {
             unreachable!("there is something to say")
         };
@@ -403,7 +468,9 @@ mod tests {
             value["to_uids"].as_array().cloned().expect("receivers")
         });
         assert!(value.eq(uids.iter().map(|uid| serde_json::Value::from(uid.as_str()))));
-        assert!(matches!(rules.encode(&[&unit, &unit], 1, 7 << 19).0, EncodeResult::TooLarge) && !can_split(&unit, 1_000));
+        assert!(
+            matches!(rules.encode(&[&unit, &unit], 1, 7 << 19).0, EncodeResult::TooLarge) && !can_split(&unit, 1_000)
+        );
     }
 
     #[test]
@@ -416,10 +483,13 @@ mod tests {
         };
         let mut queue: VecDeque<Notice> = [group(1, 7), group(2, 7), group(3, 8), group(4, 8), group(5, 9)].into();
         let message_ids = |units: &[DeliveryUnit]| units.iter().map(|unit| unit[0].message_id).collect::<Vec<_>>();
-        let NextStep::Send(units) = RULES.take_next(&mut queue, now, HashSet::from([7])) else { unreachable!("others are free") };
+        let NextStep::Send(units) = RULES.take_next(&mut queue, now, HashSet::from([7])) else {
+            unreachable!("others are free")
+        };
         assert_eq!(message_ids(&units), [3]);
         let mut probe = |any_unit, round| {
-            let (unit, earlier_count) = RequestRules::take_probe(&mut queue, &HashSet::from([7]), any_unit, round).expect("a unit");
+            let (unit, earlier_count) =
+                RequestRules::take_probe(&mut queue, &HashSet::from([7]), any_unit, round).expect("a unit");
             (message_ids(&[unit]), earlier_count)
         };
         assert_eq!([probe(false, 1), probe(true, 1), probe(true, 2)], [(vec![5], 0), (vec![2], 1), (vec![4], 0)]);
@@ -441,7 +511,9 @@ mod tests {
             Notice::new(Kind::Online, Encoder::default().encode(&event), Owner::Spool((1, 1)), RequestRules::Online)
         };
         let mut queue: VecDeque<Notice> = [event("a-b", true), event("c", false)].into();
-        let NextStep::Send(units) = take_next(RequestRules::Online, &mut queue, Instant::now()) else { unreachable!("there are two") };
+        let NextStep::Send(units) = take_next(RequestRules::Online, &mut queue, Instant::now()) else {
+            unreachable!("there are two")
+        };
         assert_eq!(body_json(RequestRules::Online, &units), serde_json::json!(["a-b-1-1-7-1-2", "c-1-0-7-1-2"]));
         assert!(matches!(take_next(RequestRules::Online, &mut queue, Instant::now()), NextStep::Empty));
     }

@@ -12,7 +12,8 @@ pub(super) trait NoticeStore: Send + Sync + 'static {
     /// Reads up to `limit` rows that follow `after`, oldest first. `None`: starts at the oldest row.
     async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError>;
     async fn remove(&self, positions: &[RowPosition]) -> Result<(), CallError>;
-    /// Reports that a worker has written rows up to this time. Rows appended from now on get a later time, which keeps the order.
+    /// Reports that a worker has written rows up to this time. Rows appended from now on get a later time, which keeps
+    /// the order.
     fn advance_past(&self, time_ms: u64);
     /// Stores dead letters.
     async fn put_dead_letters(&self, dead_letters: Vec<pb::DeadLetter>) -> Result<(), CallError>;

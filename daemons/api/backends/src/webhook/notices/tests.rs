@@ -1,4 +1,5 @@
-//! Tests queues with an in-memory spool and a backend that can be down. The clock is simulated, so waiting takes no real time.
+//! Tests queues with an in-memory spool and a backend that can be down. The clock is simulated, so waiting takes no
+//! real time.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -58,12 +59,15 @@ impl NoticeStore for MemoryStore {
 
     async fn put(&self, rows: &[&[Item]]) -> Result<Vec<RowPosition>, WriteError> {
         let disk_full = || pb::Error { code: pb::Code::DiskFull.into(), ..Default::default() }.into();
-        let checked = self.check_available().and_then(|()| if self.is_full.load(Ordering::Relaxed) { Err(disk_full()) } else { Ok(()) });
+        let checked = self
+            .check_available()
+            .and_then(|()| if self.is_full.load(Ordering::Relaxed) { Err(disk_full()) } else { Ok(()) });
         checked.map_err(|err| WriteError { err, positions: Vec::new() })?;
         let mut positions = Vec::new();
         for row in rows {
             let now = u64::try_from(wk_rpc::clock::unix_ms()).unwrap();
-            let position = (now - self.age_ms.load(Ordering::Relaxed), self.next_row_id.fetch_add(1, Ordering::Relaxed));
+            let position =
+                (now - self.age_ms.load(Ordering::Relaxed), self.next_row_id.fetch_add(1, Ordering::Relaxed));
             self.rows.lock().insert(position, row.to_vec());
             positions.push(position);
         }
@@ -76,7 +80,11 @@ impl NoticeStore for MemoryStore {
     async fn read_oldest(&self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
         self.check_available()?;
         let (rows, limit) = (self.rows.lock(), usize::try_from(limit).unwrap());
-        let row = |(position, items): (&RowPosition, &Vec<Item>)| Row { position: *position, bytes: 1, items: Ok(items.clone()) };
+        let row = |(position, items): (&RowPosition, &Vec<Item>)| Row {
+            position: *position,
+            bytes: 1,
+            items: Ok(items.clone()),
+        };
         let bytes = u64::try_from(rows.len()).unwrap();
         let remaining = || rows.iter().filter(|(position, _)| Some(**position) > after);
         Ok(RowPage {
@@ -154,7 +162,12 @@ impl Harness {
         Self::with_bug(None, rules, store, backend)
     }
 
-    fn with_bug(bug: Option<InjectedBug>, rules: RequestRules, store: &Arc<MemoryStore>, backend: &Arc<FakeBackend>) -> Self {
+    fn with_bug(
+        bug: Option<InjectedBug>,
+        rules: RequestRules,
+        store: &Arc<MemoryStore>,
+        backend: &Arc<FakeBackend>,
+    ) -> Self {
         let (worker_tx, incoming) = mpsc::channel(1_000);
         let metrics = ApiMetrics::new(&wk_telemetry::Metrics::new());
         let (store, backend) = (Arc::clone(store), Arc::clone(backend));
@@ -171,7 +184,13 @@ impl Harness {
         let settled = Arc::clone(&self.settled);
         let settle = Box::new(move || settled.lock().push(id));
         self.worker_tx
-            .try_send(UnsettledNotice { kind, body, worker: "worker.user@0".into(), received_at: Instant::now(), settle })
+            .try_send(UnsettledNotice {
+                kind,
+                body,
+                worker: "worker.user@0".into(),
+                received_at: Instant::now(),
+                settle,
+            })
             .unwrap();
     }
 
@@ -194,7 +213,11 @@ impl Harness {
     }
 
     fn submit_offline_to(&self, destination: (ChannelType, &[&str]), message_id: i64, client_msg_no: &str) {
-        self.submit(Kind::Offline, Self::offline_body(destination, message_id, client_msg_no), u64::try_from(message_id).unwrap());
+        self.submit(
+            Kind::Offline,
+            Self::offline_body(destination, message_id, client_msg_no),
+            u64::try_from(message_id).unwrap(),
+        );
     }
 
     fn offline_body((channel_type, uids): (ChannelType, &[&str]), message_id: i64, client_msg_no: &str) -> Bytes {
@@ -212,7 +235,8 @@ impl Harness {
             payload: b"hi",
         };
         let receivers = Receivers::new(count, &list);
-        let offline = OfflineNotice { message_seq: 1, timestamp_s: 1, channel_type, channel_id: "u2", message, receivers };
+        let offline =
+            OfflineNotice { message_seq: 1, timestamp_s: 1, channel_type, channel_id: "u2", message, receivers };
         Encoder::default().encode(&offline)
     }
 
@@ -229,7 +253,9 @@ impl Harness {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        timeout(Duration::from_secs(300), wait).await.unwrap_or_else(|_| unreachable!("{:?} {}", self.received_ids(), self.store.len()));
+        timeout(Duration::from_secs(300), wait)
+            .await
+            .unwrap_or_else(|_| unreachable!("{:?} {}", self.received_ids(), self.store.len()));
     }
 
     async fn shutdown(self) {
@@ -372,7 +398,12 @@ async fn unconfirmed_spool_write_does_not_reorder_events() {
 
 #[tokio::test(start_paused = true)]
 async fn unsubscribed_events_are_not_spooled() {
-    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::new(&[2]), batch: None };
+    let rules = RequestRules::Offline {
+        compress_above: usize::MAX,
+        node: NodeId(1),
+        types: ChannelTypeSet::new(&[2]),
+        batch: None,
+    };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(rules, &store, &backend);
@@ -387,7 +418,8 @@ async fn unsubscribed_events_are_not_spooled() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letter_with_many_receivers_is_split() {
-    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules =
+        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     let harness = Harness::start(rules, &store, &backend);
@@ -397,7 +429,8 @@ async fn dead_letter_with_many_receivers_is_split() {
         harness.submit_offline(id, "good");
         sleep(Duration::from_secs(5)).await;
     }
-    let receivers: Vec<usize> = store.dead_letters.lock().iter().map(|body| body["to_uids"].as_array().unwrap().len()).collect();
+    let receivers: Vec<usize> =
+        store.dead_letters.lock().iter().map(|body| body["to_uids"].as_array().unwrap().len()).collect();
     assert_eq!(receivers, [50_000; 2]);
     harness.shutdown().await;
 }
@@ -421,7 +454,8 @@ async fn refused_event_does_not_block_newer_events() {
     }
     assert!(last < 40, "{last}");
     harness.wait_until(|harness| harness.received_ids().len() as u64 == last - 2 && harness.store.len() == 0).await;
-    let dead_letters: Vec<String> = store.dead_letters.lock().iter().map(|body| body[0].as_str().unwrap().to_owned()).collect();
+    let dead_letters: Vec<String> =
+        store.dead_letters.lock().iter().map(|body| body[0].as_str().unwrap().to_owned()).collect();
     assert_eq!(dead_letters, ["u-0-1-3-1-1", "u-0-1-4-1-1"]);
     assert_eq!(harness.settled.lock().len() as u64, last);
     // While the backend refuses everything, no event is given up.
@@ -442,7 +476,8 @@ async fn refused_offline_notices_do_not_block_others() {
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     for batch in [None, Some(50)] {
-        let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch };
+        let rules =
+            RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch };
         let harness = Harness::start(rules, &store, &backend);
         (1..=30).for_each(|id| harness.submit_offline(id, "bad"));
         (151..=160).for_each(|id| harness.submit_offline(id, "good"));
@@ -464,7 +499,8 @@ async fn refused_offline_notices_do_not_block_others() {
 
 #[tokio::test(start_paused = true)]
 async fn a_channel_with_many_refused_events_does_not_delay_others() {
-    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules =
+        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     let harness = Harness::start(rules, &store, &backend);
@@ -483,11 +519,13 @@ async fn a_channel_with_many_refused_events_does_not_delay_others() {
 
 #[tokio::test(start_paused = true)]
 async fn the_spool_is_read_past_the_rows_of_a_refused_channel() {
-    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules =
+        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     *backend.refused_patterns.lock() = vec!["\"client_msg_no\":\"bad\"".into()];
     for id in 0..=1_100 {
-        let (channel_type, text) = if id % 1_100 == 0 { (ChannelType::PERSON, "good") } else { (ChannelType::GROUP, "bad") };
+        let (channel_type, text) =
+            if id % 1_100 == 0 { (ChannelType::PERSON, "good") } else { (ChannelType::GROUP, "bad") };
         store.put(&[&[(Kind::Offline, Harness::offline_body((channel_type, &["u2"]), id + 1, text))]]).await.unwrap();
     }
     let harness = Harness::start(rules, &store, &backend);
@@ -498,8 +536,11 @@ async fn the_spool_is_read_past_the_rows_of_a_refused_channel() {
 
 #[tokio::test]
 async fn opens_one_queue_per_subscribed_event() {
-    let endpoints =
-        vec![endpoint_config("a"), config::Endpoint { wants_online_status: false, ..endpoint_config("b") }, endpoint_config("c")];
+    let endpoints = vec![
+        endpoint_config("a"),
+        config::Endpoint { wants_online_status: false, ..endpoint_config("b") },
+        endpoint_config("c"),
+    ];
     let (router, queues) = open(&Config { endpoints, ..Config::default() });
     assert_eq!((router.offline.len(), router.online.len()), (3, 2));
     let has_queue: Vec<bool> = queues.online.iter().map(Option::is_some).collect();
@@ -508,7 +549,8 @@ async fn opens_one_queue_per_subscribed_event() {
 
 #[tokio::test(start_paused = true)]
 async fn spooled_offline_notices_arrive_in_order() {
-    let rules = RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
+    let rules =
+        RequestRules::Offline { compress_above: usize::MAX, node: NodeId(1), types: ChannelTypeSet::ALL, batch: None };
     let (store, backend) = (Arc::default(), Arc::new(FakeBackend::default()));
     backend.is_down.store(true, Ordering::Relaxed);
     let harness = Harness::start(rules, &store, &backend);
@@ -521,7 +563,8 @@ async fn spooled_offline_notices_arrive_in_order() {
     harness.shutdown().await;
 }
 
-/// Returns the notices that the backend never gets if the api dies after this time. The next process gets unsettled notices from the worker.
+/// Returns the notices that the backend never gets if the api dies after this time. The next process gets unsettled
+/// notices from the worker.
 async fn lost_after_crash(injected_bug: Option<InjectedBug>, crash_after: Duration) -> Vec<u64> {
     let (store, backend) = (Arc::<MemoryStore>::default(), Arc::new(FakeBackend::default()));
     backend.is_down.store(true, Ordering::Relaxed);

@@ -22,7 +22,11 @@ type RequestLog = Arc<Mutex<Vec<(Method, String, String, Bytes)>>>;
 
 /// `/hook` answers with the next status of its list. `/<status>` redirects to `/hook` with this status.
 async fn start_backend(statuses: &'static [u16]) -> (String, RequestLog) {
-    let hook = move |State(received): State<RequestLog>, method: Method, RawQuery(query): RawQuery, headers: HeaderMap, body: Bytes| async move {
+    let hook = move |State(received): State<RequestLog>,
+                     method: Method,
+                     RawQuery(query): RawQuery,
+                     headers: HeaderMap,
+                     body: Bytes| async move {
         let content_type = headers.get("content-type").map_or("", |value| value.to_str().unwrap()).to_owned();
         let mut received = received.lock();
         received.push((method, query.unwrap_or_default(), content_type, body));
@@ -35,7 +39,10 @@ async fn start_backend(statuses: &'static [u16]) -> (String, RequestLog) {
     let received = RequestLog::default();
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let router = axum::Router::new().route("/hook", any(hook)).route("/{status}", any(redirect)).with_state(Arc::clone(&received));
+    let router = axum::Router::new()
+        .route("/hook", any(hook))
+        .route("/{status}", any(redirect))
+        .with_state(Arc::clone(&received));
     tokio::spawn(axum::serve(listener, router).into_future());
     (url, received)
 }
@@ -57,26 +64,38 @@ async fn only_200_is_success() {
     let (url, received) = start_backend(&[200, 201, 204, 500]).await;
     let sender = sender(format!("{url}/hook?k=v"));
     let status_error = |text: &str| Err(format!("backend answered {text}"));
-    for expected in [Ok(()), status_error("201: only 200 counts"), status_error("204: only 200 counts"), status_error("500")] {
+    for expected in
+        [Ok(()), status_error("201: only 200 counts"), status_error("204: only 200 counts"), status_error("500")]
+    {
         assert_eq!(send_one(&sender).await, expected);
     }
     let first = (Method::POST, "k=v&event=msg.notify".into(), "application/json".into(), Bytes::from_static(b"[1]"));
     assert_eq!(received.lock()[0], first);
 }
 
-/// Standard Webhooks: every 2xx is success, and 410 means "send nothing more". Many backends use 410 when the subject of one event is gone.
+/// Standard Webhooks: every 2xx is success, and 410 means "send nothing more". Many backends use 410 when the subject
+/// of one event is gone.
 #[tokio::test]
 async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
-    let statuses = [&[204, 202, 410, 410, 200][..], &[410; WEBHOOK_GONE_THRESHOLD], &[410, 200, 200, 410, 200]].concat();
+    let statuses =
+        [&[204, 202, 410, 410, 200][..], &[410; WEBHOOK_GONE_THRESHOLD], &[410, 200, 200, 410, 200]].concat();
     let (url, received) = start_backend(statuses.leak()).await;
     let endpoint = |name: &str| {
         let address = Address::Http(format!("{url}/hook"));
-        Endpoint::open(&config::Endpoint { address, ..endpoint_config(name) }, &ApiMetrics::new(&wk_telemetry::Metrics::new())).unwrap()
+        Endpoint::open(
+            &config::Endpoint { address, ..endpoint_config(name) },
+            &ApiMetrics::new(&wk_telemetry::Metrics::new()),
+        )
+        .unwrap()
     };
     let (crm, body) = (endpoint("crm"), webhook_request(Bytes::from_static(b"[1]")));
     assert_eq!((crm.send(&body).await, crm.send(&body).await), (Ok(()), Ok(())));
     for _ in 0..2 {
-        assert_eq!(crm.send(&body).await.unwrap_err().kind, FailureKind::Refused, "repeated 410s for one event count only once");
+        assert_eq!(
+            crm.send(&body).await.unwrap_err().kind,
+            FailureKind::Refused,
+            "repeated 410s for one event count only once"
+        );
     }
     assert_eq!(crm.send(&body).await, Ok(()));
     let mut failure = None;
@@ -87,13 +106,19 @@ async fn named_endpoint_accepts_2xx_and_stops_after_many_410s() {
     assert_eq!(failure, Some(FailureKind::Unavailable));
     // The endpoint gets nothing until it accepts a request of an operator.
     let failure = crm.send(&body).await.unwrap_err();
-    assert!(failure.kind == FailureKind::Unavailable && failure.reason.contains("wkctl webhook test crm"), "{failure:?}");
+    assert!(
+        failure.kind == FailureKind::Unavailable && failure.reason.contains("wkctl webhook test crm"),
+        "{failure:?}"
+    );
     assert_eq!((received.lock().len(), crm.health().error), (5 + WEBHOOK_GONE_THRESHOLD, failure.reason));
     assert!(crm.force_send(&body).await.is_err() && crm.force_send(&body).await.is_ok());
     assert_eq!((crm.send(&body).await, crm.health()), (Ok(()), Health::default()));
     // The original treats 410 like any other refusal.
     let default = endpoint("default");
-    assert_eq!((default.send(&body).await.unwrap_err().kind, default.send(&body).await), (FailureKind::Refused, Ok(())));
+    assert_eq!(
+        (default.send(&body).await.unwrap_err().kind, default.send(&body).await),
+        (FailureKind::Refused, Ok(()))
+    );
 }
 
 /// An event that failed alone may have crashed the backend, or broken its connection.
@@ -102,7 +127,9 @@ async fn isolated_request_uses_its_own_connection() {
     let conns = Arc::new(Mutex::new(Vec::new()));
     let (listener, received) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(&conns));
     let sender = sender(format!("http://{}", listener.local_addr().unwrap()));
-    let hook = any(move |ConnectInfo(peer): ConnectInfo<std::net::SocketAddr>| async move { received.lock().push(peer.port()) });
+    let hook = any(move |ConnectInfo(peer): ConnectInfo<std::net::SocketAddr>| async move {
+        received.lock().push(peer.port())
+    });
     let router = axum::Router::new().route("/", hook).into_make_service_with_connect_info::<std::net::SocketAddr>();
     tokio::spawn(axum::serve(listener, router).into_future());
     for isolated in [false, false, true, true, false] {
@@ -141,7 +168,11 @@ async fn follows_307_and_308_redirects() {
 fn detects_redirect_from_https_to_http() {
     let [tls, plain] = ["https://h/", "http://h/"].map(|url| Url::parse(url).unwrap());
     let [from_tls, from_plain] = [&tls, &plain].map(|url| vec![url.clone()]);
-    assert!(is_tls_downgrade(&from_tls, &plain) && !is_tls_downgrade(&from_tls, &tls) && !is_tls_downgrade(&from_plain, &plain));
+    assert!(
+        is_tls_downgrade(&from_tls, &plain)
+            && !is_tls_downgrade(&from_tls, &tls)
+            && !is_tls_downgrade(&from_plain, &plain)
+    );
 }
 
 /// Starts a server that answers one request with these bytes and closes the connection.
@@ -196,8 +227,12 @@ async fn header_names_are_title_case_like_the_original() {
     });
     assert_eq!(send_one(&sender).await, Ok(()));
     let request = server.await.unwrap();
-    for line in ["\r\nContent-Type: application/json\r\n", "\r\nContent-Length: 3\r\n", "\r\nHost: 127.0.0.1:", "\r\nUser-Agent: WuKongIM/"]
-    {
+    for line in [
+        "\r\nContent-Type: application/json\r\n",
+        "\r\nContent-Length: 3\r\n",
+        "\r\nHost: 127.0.0.1:",
+        "\r\nUser-Agent: WuKongIM/",
+    ] {
         assert!(request.contains(line), "{request}");
     }
 }
@@ -236,7 +271,10 @@ async fn classifies_http_statuses_and_retry_after() {
         (failure.kind, failure.retry_after.map(|after| after.as_secs()))
     };
     for (response, expected) in [
-        (&b"HTTP/1.1 429 Slow down\r\nretry-after: 7\r\ncontent-length: 0\r\n\r\n"[..], (FailureKind::Unavailable, Some(7))),
+        (
+            &b"HTTP/1.1 429 Slow down\r\nretry-after: 7\r\ncontent-length: 0\r\n\r\n"[..],
+            (FailureKind::Unavailable, Some(7)),
+        ),
         (b"HTTP/1.1 503 No\r\nretry-after: 9\r\ncontent-length: 0\r\n\r\n", (FailureKind::Unavailable, Some(9))),
         (
             b"HTTP/1.1 503 No\r\nretry-after: Fri, 31 Dec 1999 23:59:59 GMT\r\ncontent-length: 0\r\n\r\n",
@@ -256,7 +294,8 @@ async fn classifies_http_statuses_and_retry_after() {
         assert_eq!(failure(response).await, expected, "{}", String::from_utf8_lossy(response));
     }
     let addr = ReservedPort::new().unwrap();
-    let failure: Failure = sender(format!("http://{addr}")).send(&webhook_request(Bytes::new())).await.unwrap_err().into();
+    let failure: Failure =
+        sender(format!("http://{addr}")).send(&webhook_request(Bytes::new())).await.unwrap_err().into();
     assert_eq!(failure.kind, FailureKind::Unavailable);
 }
 

@@ -35,7 +35,8 @@ fn basic_summary_has_end_reason_but_no_snapshot() {
     );
     assert_eq!(
         actual["event_meta"],
-        json!({"has_events": true, "completed": true, "event_version": 1, "last_msg_event_seq": 1, "event_count": 2, "events": [
+        json!({"has_events": true, "completed": true, "event_version": 1, "last_msg_event_seq": 1, "event_count": 2,
+            "events": [
             {"event_key": "b", "status": ""},
             {"event_key": "main", "status": "error", "last_msg_event_seq": 1, "end_reason": 3, "error": "gone"},
         ]})
@@ -64,18 +65,29 @@ fn detects_stream_text_replaced_by_a_backend() {
             request_hash: 0,
             change: wk_proto::cluster::v1::MessageChange::Unspecified,
         });
-        let message =
-            MessageResp::new("g", ChannelType::GROUP, &StoredMessage { message_seq: 1, timestamp_s: 1, message, last_edit: edited });
+        let message = MessageResp::new(
+            "g",
+            ChannelType::GROUP,
+            &StoredMessage { message_seq: 1, timestamp_s: 1, message, last_edit: edited },
+        );
         let events = pb::Events { keys, ..pb::Events::default() };
         is_replaced(&message, &stream_fields("no", events, true).unwrap())
     };
-    let replaced_at_status = |payload: &str, version, status| is_replaced_with(payload, version, vec![key("main", status, 1, "你好")]);
+    let replaced_at_status =
+        |payload: &str, version, status| is_replaced_with(payload, version, vec![key("main", status, 1, "你好")]);
     assert!(!replaced_at_status("thinking", 0, EventStatus::Closed), "the node does not complete every payload");
-    assert!(!replaced_at_status(r#"{"type":1,"content":"\u4f60好"}"#, 1, EventStatus::Closed), "the node itself made this edit");
+    assert!(
+        !replaced_at_status(r#"{"type":1,"content":"\u4f60好"}"#, 1, EventStatus::Closed),
+        "the node itself made this edit"
+    );
     assert!(replaced_at_status(r#"{"content":"recalled"}"#, 2, EventStatus::Closed));
     assert!(replaced_at_status("recalled", 1, EventStatus::Closed));
     let replaced_after_finish = |payload: &str| {
-        is_replaced_with(payload, 1, vec![key("main", EventStatus::Open, 0, "你好"), key(FINISH_KEY, EventStatus::Closed, 1, "")])
+        is_replaced_with(
+            payload,
+            1,
+            vec![key("main", EventStatus::Open, 0, "你好"), key(FINISH_KEY, EventStatus::Closed, 1, "")],
+        )
     };
     assert!(!replaced_after_finish(r#"{"content":"你"}"#), "the text goes on after `stream.finish`");
     assert!(
@@ -119,7 +131,10 @@ fn budget_omits_excess_values_and_ignores_private_keys() {
     let private = pb::EventKey { private: true, ..key("tool", EventStatus::Open, 0, "a long secret") };
     let mut budget = pb::EventsRequest { of: Vec::new(), values_max: Some(5), public: true };
     let texts = ["abc", "abc", "a"].map(|text| {
-        let mut events = pb::Events { keys: vec![key("main", EventStatus::Open, 0, text), private.clone()], ..pb::Events::default() };
+        let mut events = pb::Events {
+            keys: vec![key("main", EventStatus::Open, 0, text), private.clone()],
+            ..pb::Events::default()
+        };
         budget.apply_limits(&mut events);
         (events.value_bytes(), events.omitted)
     });

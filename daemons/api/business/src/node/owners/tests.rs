@@ -42,7 +42,8 @@ impl UserAdmin for FakeUserWorker {
             self.table_tx.send_replace(table);
         }
         let (table, uids) = (self.table_tx.borrow().clone(), request.into_inner().uids);
-        if uids.iter().any(|uid| table.owner(self.name.daemon, Bucket::for_key(uid)) != Some(self.name.process_addr())) {
+        if uids.iter().any(|uid| table.owner(self.name.daemon, Bucket::for_key(uid)) != Some(self.name.process_addr()))
+        {
             return Err(with_code(Code::Fenced, "another worker owns this key"));
         }
         let conn = |uid| pb::OnlineConn { uid, conn: u64::from(self.name.slot), ..pb::OnlineConn::default() };
@@ -82,7 +83,12 @@ async fn large_online_query_is_split_into_chunks() {
     let worker = FakeUserWorker { name, table_tx: Arc::clone(&table_tx), next_table: Mutex::default() };
     let listener = UnixListener::bind(dir.path().join("0.sock")).expect("a socket");
     // The server has tonic's default limit of 4 MiB for a request.
-    tokio::spawn(serve(listener, Routes::new(UserAdminServer::new(worker)), ServeOptions::default(), std::future::pending()));
+    tokio::spawn(serve(
+        listener,
+        Routes::new(UserAdminServer::new(worker)),
+        ServeOptions::default(),
+        std::future::pending(),
+    ));
     let retries = IntCounter::new("retries", "of the test").expect("a counter");
     let owners = Owners::new(TableWatch::from_channel(table_tx.subscribe()), retries);
     let uids: Vec<String> = (0..100_000).map(|n| format!("{n:0>64}")).collect();
@@ -107,8 +113,10 @@ async fn online_query_retries_moved_users_at_new_owners() {
     let uids: Vec<String> = (0..100).map(|n| format!("u{n}")).collect();
     let conns = owners.online_conns(uids.clone()).await.expect("every owner answers");
     let mut found: Vec<_> = conns.iter().map(|conn| (conn.uid.clone(), conn.conn)).collect();
-    let mut expected: Vec<_> =
-        uids.iter().map(|uid| (uid.clone(), u64::from(wk_types::owner_slot(Bucket::for_key(uid), &[0, 1]).expect("two slots")))).collect();
+    let mut expected: Vec<_> = uids
+        .iter()
+        .map(|uid| (uid.clone(), u64::from(wk_types::owner_slot(Bucket::for_key(uid), &[0, 1]).expect("two slots"))))
+        .collect();
     found.sort_unstable();
     expected.sort_unstable();
     assert_eq!(found, expected, "each user once, from its owner");

@@ -1,4 +1,5 @@
-//! Sends a message as mail. Each address gets its own mail: some servers refuse the whole mail if they refuse one address.
+//! Sends a message as mail. Each address gets its own mail: some servers refuse the whole mail if they refuse one
+//! address.
 
 use std::error::Error as _;
 use std::fs;
@@ -21,13 +22,17 @@ const STARTTLS_PORT: u16 = 587;
 /// Port for mail with TLS from the first byte.
 const TLS_PORT: u16 = 465;
 
-/// Sends a message to all addresses, on a blocking thread. Returns the addresses that did not get it, with the reasons, or an empty text if all got
-/// it.
+/// Sends a message to all addresses, on a blocking thread. Returns the addresses that did not get it, with the reasons,
+/// or an empty text if all got it.
 ///
 /// # Errors
 /// No address got it.
 pub(super) async fn send(receiver: &AlertReceiver, message: &AlertMessage) -> Result<String, String> {
-    let url = receiver.url.expose().parse::<Url>().map_err(|err| format!("alerts.receivers: the url of {}: {err}", receiver.name))?;
+    let url = receiver
+        .url
+        .expose()
+        .parse::<Url>()
+        .map_err(|err| format!("alerts.receivers: the url of {}: {err}", receiver.name))?;
     let mail = compose(receiver, &url, message)?;
     let result = tokio::task::spawn_blocking(move || deliver(&url, &mail)).await;
     result.unwrap_or_else(|err| Err(err.to_string()))
@@ -35,7 +40,9 @@ pub(super) async fn send(receiver: &AlertReceiver, message: &AlertMessage) -> Re
 
 fn deliver(url: &Url, mail: &Message) -> Result<String, String> {
     let (envelope, raw_mail) = (mail.envelope(), mail.formatted());
-    let mut transport = SmtpTransport::from_url(url.as_str()).map_err(|err| describe_error(url, &err))?.timeout(Some(ALERT_SMTP_TIMEOUT));
+    let mut transport = SmtpTransport::from_url(url.as_str())
+        .map_err(|err| describe_error(url, &err))?
+        .timeout(Some(ALERT_SMTP_TIMEOUT));
     // If the URL has a path, that path is used as the EHLO name instead of this machine's name.
     if let Some(from) = envelope.from().filter(|_| url.path().len() < 2) {
         let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
@@ -45,11 +52,14 @@ fn deliver(url: &Url, mail: &Message) -> Result<String, String> {
     let mut any_accepted = false;
     let mut refused = Vec::new();
     for address in envelope.to() {
-        let single_envelope = Envelope::new(envelope.from().cloned(), vec![address.clone()]).map_err(|err| err.to_string())?;
+        let single_envelope =
+            Envelope::new(envelope.from().cloned(), vec![address.clone()]).map_err(|err| err.to_string())?;
         match transport.send_raw(&single_envelope, &raw_mail) {
             Ok(_) => any_accepted = true,
             // No mail server answers, so the other addresses would fail too.
-            Err(err) if err.status().is_none() && !any_accepted && refused.is_empty() => return Err(describe_error(url, &err)),
+            Err(err) if err.status().is_none() && !any_accepted && refused.is_empty() => {
+                return Err(describe_error(url, &err));
+            }
             Err(err) => refused.push(format!("{address}: {}", describe_error(url, &err))),
         }
     }
@@ -59,7 +69,8 @@ fn deliver(url: &Url, mail: &Message) -> Result<String, String> {
 
 /// Returns the host name for the SMTP greeting (EHLO). Many mail servers accept only a fully qualified name.
 fn ehlo_name(host: &str, domain: &str) -> ClientId {
-    let is_valid = !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'));
+    let is_valid =
+        !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.'));
     match host {
         _ if !is_valid => ClientId::default(),
         qualified if qualified.contains('.') => ClientId::Domain(qualified.to_owned()),
@@ -77,7 +88,10 @@ fn describe_error(url: &Url, err: &Error) -> String {
     });
     let hint = match url.scheme() {
         "smtps" if is_plaintext || port == Some(STARTTLS_PORT) && err.status().is_none() => {
-            format!("; this port begins without TLS: take smtp://user:password@{host}:{}?tls=required", port.unwrap_or(TLS_PORT))
+            format!(
+                "; this port begins without TLS: take smtp://user:password@{host}:{}?tls=required",
+                port.unwrap_or(TLS_PORT)
+            )
         }
         "smtp" if port == Some(TLS_PORT) && err.status().is_none() => {
             format!("; this port begins with TLS: take smtps://user:password@{host}")
@@ -90,8 +104,14 @@ fn describe_error(url: &Url, err: &Error) -> String {
 pub(super) fn compose(receiver: &AlertReceiver, url: &Url, message: &AlertMessage) -> Result<Message, String> {
     let mailbox = |text: &str| text.parse::<Mailbox>().map_err(|err| format!("{text} is not a mail address: {err}"));
     let (user, first_recipient) = (url.username().replace("%40", "@"), receiver.to.first().map_or("", String::as_str));
-    let from = mailbox([receiver.from.as_str(), &user, first_recipient].into_iter().find(|from| from.contains('@')).unwrap_or_default())?;
-    let auto_submitted = HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned());
+    let from = mailbox(
+        [receiver.from.as_str(), &user, first_recipient]
+            .into_iter()
+            .find(|from| from.contains('@'))
+            .unwrap_or_default(),
+    )?;
+    let auto_submitted =
+        HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned());
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|err| err.to_string())?;
     // Gmail and others refuse mails without a Message-ID.
@@ -100,7 +120,10 @@ pub(super) fn compose(receiver: &AlertReceiver, url: &Url, message: &AlertMessag
     for address in &receiver.to {
         mail = mail.to(mailbox(address)?);
     }
-    mail.header(ContentType::TEXT_PLAIN).raw_header(auto_submitted).body(message.text.clone()).map_err(|err| err.to_string())
+    mail.header(ContentType::TEXT_PLAIN)
+        .raw_header(auto_submitted)
+        .body(message.text.clone())
+        .map_err(|err| err.to_string())
 }
 
 #[cfg(test)]
@@ -110,6 +133,9 @@ mod tests {
     #[test]
     fn ehlo_name_is_fully_qualified() {
         let name = |host| ehlo_name(host, "example.com").to_string();
-        assert_eq!([name("im1"), name("im1.lan"), name("my_pc"), name("")], ["im1.example.com", "im1.lan", "[127.0.0.1]", "[127.0.0.1]"]);
+        assert_eq!(
+            [name("im1"), name("im1.lan"), name("my_pc"), name("")],
+            ["im1.example.com", "im1.lan", "[127.0.0.1]", "[127.0.0.1]"]
+        );
     }
 }

@@ -32,7 +32,8 @@ async fn fake_http_server(response: &'static str) -> (SocketAddr, JoinHandle<(St
         while stream.read_line(&mut line).await.unwrap() > 2 {
             head += &std::mem::take(&mut line);
         }
-        let length = head.lines().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok()).unwrap();
+        let length =
+            head.lines().find_map(|line| line.to_lowercase().strip_prefix("content-length: ")?.parse().ok()).unwrap();
         let mut body = vec![0; length];
         tokio::io::AsyncReadExt::read_exact(&mut stream, &mut body).await.unwrap();
         stream.write_all(response.as_bytes()).await.unwrap();
@@ -51,7 +52,8 @@ async fn each_chat_kind_gets_its_body_format() {
         (AlertKind::DingTalk, "SEC1", json!({ "msgtype": "text", "text": { "content": text } })),
         (AlertKind::WeCom, "", json!({ "msgtype": "text", "text": { "content": text } })),
     ] {
-        let (addr, server) = fake_http_server("HTTP/1.1 200 OK\r\ncontent-length: 27\r\n\r\n{\"errcode\":0,\"errmsg\":\"ok\"}").await;
+        let (addr, server) =
+            fake_http_server("HTTP/1.1 200 OK\r\ncontent-length: 27\r\n\r\n{\"errcode\":0,\"errmsg\":\"ok\"}").await;
         send(&receiver(kind, format!("http://{addr}/hook?key=x"), secret), &message()).await.unwrap();
         let (path, _, body) = server.await.unwrap();
         assert!(path.starts_with("/hook?key=x") && path.contains("&sign=") != secret.is_empty(), "{path}");
@@ -65,22 +67,34 @@ fn chat_signatures_match_reference_values() {
     let now_ms = 1_599_360_473_000;
     let feishu = receiver(AlertKind::Feishu, "https://open.feishu.cn/x".into(), "demo");
     let (_, body) = chat_request(AlertKind::Feishu, &feishu, "a", now_ms).unwrap();
-    assert_eq!((&body["timestamp"], &body["sign"]), (&json!("1599360473"), &json!("l1N0gAcBjdwBvGm1xMjOF0XSyaLRpR7tuO5dHfhAYc8=")));
-    let dingtalk = receiver(AlertKind::DingTalk, "https://oapi.dingtalk.com/robot/send?access_token=x".into(), "this is secret");
+    assert_eq!(
+        (&body["timestamp"], &body["sign"]),
+        (&json!("1599360473"), &json!("l1N0gAcBjdwBvGm1xMjOF0XSyaLRpR7tuO5dHfhAYc8="))
+    );
+    let dingtalk =
+        receiver(AlertKind::DingTalk, "https://oapi.dingtalk.com/robot/send?access_token=x".into(), "this is secret");
     let (url, _) = chat_request(AlertKind::DingTalk, &dingtalk, "a", now_ms).unwrap();
-    assert_eq!(url.query(), Some("access_token=x&timestamp=1599360473000&sign=hXZTWifRGHclNuZSKxoXc%2F%2Fsh51SWfVfRIhcdeKs63I%3D"));
+    assert_eq!(
+        url.query(),
+        Some("access_token=x&timestamp=1599360473000&sign=hXZTWifRGHclNuZSKxoXc%2F%2Fsh51SWfVfRIhcdeKs63I%3D")
+    );
 }
 
 #[tokio::test]
 async fn chat_error_is_reported_for_any_http_status() {
     let dingtalk = "HTTP/1.1 200 OK\r\ncontent-length: 41\r\n\r\n{\"errcode\":310000,\"errmsg\":\"no keywords\"} ";
     let slack = "HTTP/1.1 404 Not Found\r\ncontent-length: 10\r\n\r\nno_service";
-    for (response, expected) in [(dingtalk, "the chat answered 310000: no keywords"), (slack, "the chat answered 404: no_service")] {
+    for (response, expected) in
+        [(dingtalk, "the chat answered 310000: no keywords"), (slack, "the chat answered 404: no_service")]
+    {
         let (addr, _server) = fake_http_server(response).await;
-        let err = send(&receiver(AlertKind::DingTalk, format!("http://{addr}/hook?key=hidden"), ""), &message()).await.unwrap_err();
+        let err = send(&receiver(AlertKind::DingTalk, format!("http://{addr}/hook?key=hidden"), ""), &message())
+            .await
+            .unwrap_err();
         assert_eq!(err, expected);
     }
-    let connect_error = send(&receiver(AlertKind::Slack, "http://127.0.0.1:1/hidden".into(), ""), &message()).await.unwrap_err();
+    let connect_error =
+        send(&receiver(AlertKind::Slack, "http://127.0.0.1:1/hidden".into(), ""), &message()).await.unwrap_err();
     assert!(connect_error.contains("refused") && !connect_error.contains("hidden"), "{connect_error}");
 }
 
@@ -134,14 +148,19 @@ async fn serve_smtp(mut stream: BufReader<TcpStream>, transcript: &Transcript) -
 }
 
 fn mail_receiver(url: String, addresses: &[&str]) -> AlertReceiver {
-    AlertReceiver { to: addresses.iter().map(|&addresses| addresses.to_owned()).collect(), ..receiver(AlertKind::Auto, url, "") }
+    AlertReceiver {
+        to: addresses.iter().map(|&addresses| addresses.to_owned()).collect(),
+        ..receiver(AlertKind::Auto, url, "")
+    }
 }
 
 #[tokio::test]
 async fn mail_is_sent_to_all_addresses() {
     let (addr, transcript) = fake_mail_server().await;
     let undelivered =
-        send(&mail_receiver(format!("smtp://{addr}"), &["ops@example.com", "Ann <ann@example.com>"]), &message()).await.unwrap();
+        send(&mail_receiver(format!("smtp://{addr}"), &["ops@example.com", "Ann <ann@example.com>"]), &message())
+            .await
+            .unwrap();
     let transcript = transcript.lock().clone();
     for part in [
         "MAIL FROM:<ops@example.com>",
@@ -173,8 +192,13 @@ async fn rejected_address_does_not_block_the_others() {
 async fn tls_mismatch_error_suggests_the_right_url() {
     let (addr, _) = fake_mail_server().await;
     let err =
-        send(&mail_receiver(format!("smtps://ops%40example.com:hunter2@{addr}"), &["ops@example.com"]), &message()).await.unwrap_err();
-    assert!(err.ends_with(&format!("take smtp://user:password@{addr}?tls=required")) && !err.contains("hunter2"), "{err}");
+        send(&mail_receiver(format!("smtps://ops%40example.com:hunter2@{addr}"), &["ops@example.com"]), &message())
+            .await
+            .unwrap_err();
+    assert!(
+        err.ends_with(&format!("take smtp://user:password@{addr}?tls=required")) && !err.contains("hunter2"),
+        "{err}"
+    );
 }
 
 #[test]

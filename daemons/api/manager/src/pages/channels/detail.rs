@@ -1,5 +1,5 @@
-//! The page of one channel: its properties, one of its lists of users, and its newest messages. Only one page of each is read, so the cost does not
-//! depend on the channel's size.
+//! The page of one channel: its properties, one of its lists of users, and its newest messages. Only one page of each
+//! is read, so the cost does not depend on the channel's size.
 
 use askama::Template;
 use axum::extract::{Path, State};
@@ -67,7 +67,10 @@ struct ChannelData {
 
 impl ChannelData {
     fn exists(&self) -> bool {
-        self.info.is_some() || self.message_count > 0 || !self.rows.is_empty() || self.list_lengths.iter().any(|count| *count > 0)
+        self.info.is_some()
+            || self.message_count > 0
+            || !self.rows.is_empty()
+            || self.list_lengths.iter().any(|count| *count > 0)
     }
 
     fn is_banned(&self) -> bool {
@@ -77,7 +80,8 @@ impl ChannelData {
     /// Returns the lists of this channel: name in URLs, label, length.
     fn tabs(&self, name: &ChannelName, t: ChannelTexts) -> Vec<(&'static str, &'static str, u64)> {
         let labels = [t.members(), t.allowed(), t.denied()];
-        let all = LISTS.iter().zip(labels).zip(self.list_lengths).map(|(((list, _), label), count)| (*list, label, count));
+        let all =
+            LISTS.iter().zip(labels).zip(self.list_lengths).map(|(((list, _), label), count)| (*list, label, count));
         all.skip(usize::from(name.is_user_lists())).collect()
     }
 
@@ -132,7 +136,8 @@ pub(super) async fn show(
     }
     // A user has no members, only the lists of who may write to the user.
     let lists = LISTS.iter().skip(usize::from(name.is_user_lists()));
-    let (list, list_kind) = lists.clone().find(|(list, _)| *list == url.get("list")).or(lists.clone().next()).copied().unwrap_or(LISTS[0]);
+    let (list, list_kind) =
+        lists.clone().find(|(list, _)| *list == url.get("list")).or(lists.clone().next()).copied().unwrap_or(LISTS[0]);
     let show_texts = ctx.can_read_texts() && url.get("texts") == reveal_token(&pages, &ctx, &name);
     let request = ReadRequest {
         name: &name,
@@ -156,8 +161,8 @@ pub(super) async fn show(
     if exists { response } else { ctx.with_not_found(response) }
 }
 
-/// Returns the token that a URL must carry to show the message texts of a channel. It is valid only in this session, and operators get it only by
-/// sending a form.
+/// Returns the token that a URL must carry to show the message texts of a channel. It is valid only in this session,
+/// and operators get it only by sending a form.
 pub(super) fn reveal_token(pages: &Pages, ctx: &PageContext, name: &ChannelName) -> String {
     pages.sign_in.csrf_token(&format!("texts\n{}\n{}\n{}", ctx.csrf_token, name.kind.0, name.id))
 }
@@ -215,7 +220,11 @@ async fn read_users(node: &dyn Node, request: &ReadRequest<'_>) -> Result<(Vec<R
         let page = readers::read_page(node, &request.name.key(), request.after, ROWS).await?;
         return Ok((page.members, page.more == 1));
     }
-    let scan = pb::ScanRequest { list: Some(list_key(request.name, request.list)), after: request.after.to_owned(), limit: ROWS };
+    let scan = pb::ScanRequest {
+        list: Some(list_key(request.name, request.list)),
+        after: request.after.to_owned(),
+        limit: ROWS,
+    };
     let reply = node.scan(scan).await?;
     let user = |member: pb::Member| Reader { uid: member.uid, ..Reader::default() };
     Ok((reply.members.into_iter().map(user).collect(), reply.more))
@@ -235,7 +244,10 @@ fn list_key(name: &ChannelName, list: pb::List) -> pb::ListKey {
 }
 
 /// Reads the newest messages before a sequence, ascending, with the current text of streams.
-async fn read_messages(pages: &Pages, request: &ReadRequest<'_>) -> Result<Vec<wk_business::dto::MessageResp>, NodeError> {
+async fn read_messages(
+    pages: &Pages,
+    request: &ReadRequest<'_>,
+) -> Result<Vec<wk_business::dto::MessageResp>, NodeError> {
     let (node, channel) = (&*pages.node, request.name.key());
     let mut messages = history::read_newest(node, &channel, request.before_seq, ROWS.into()).await?;
     if let Err(err) = fill_stream_state(node, stream_messages(&channel, &mut messages).collect(), "basic").await {
@@ -246,7 +258,11 @@ async fn read_messages(pages: &Pages, request: &ReadRequest<'_>) -> Result<Vec<w
 
 /// Returns the number of messages in a channel, minus the deleted ones that `head` records.
 pub(super) fn message_count(head: &pb::Head) -> u64 {
-    if head.last == 0 { 0 } else { (u64::from(head.last) + 1).saturating_sub(head.first.into()).saturating_sub(head.gone.into()) }
+    if head.last == 0 {
+        0
+    } else {
+        (u64::from(head.last) + 1).saturating_sub(head.first.into()).saturating_sub(head.gone.into())
+    }
 }
 
 #[cfg(test)]
@@ -259,7 +275,10 @@ mod tests {
     #[test]
     fn message_count_excludes_deleted() {
         let head = |first, last, gone| pb::Head { first, last, gone, ..Default::default() };
-        assert_eq!([head(0, 0, 0), head(1, 1, 0), head(5, 9, 2), head(10, 9, 0)].map(|head| message_count(&head)), [0, 1, 3, 0]);
+        assert_eq!(
+            [head(0, 0, 0), head(1, 1, 0), head(5, 9, 2), head(10, 9, 0)].map(|head| message_count(&head)),
+            [0, 1, 3, 0]
+        );
     }
 
     #[test]
@@ -281,7 +300,8 @@ mod tests {
         let page = channel_data(pb::RetentionRow::default());
         assert_eq!(page.retention_text(EN).unwrap(), "for ever");
         let read_progress = |read_seq, unread| {
-            page.read_progress(&Reader { read_to_msg_seq: read_seq, unread, ..Reader::default() }, EN).unwrap_or_default()
+            page.read_progress(&Reader { read_to_msg_seq: read_seq, unread, ..Reader::default() }, EN)
+                .unwrap_or_default()
         };
         assert_eq!(
             [read_progress(Some(85), Some(4)), read_progress(Some(89), Some(0)), read_progress(None, None)],

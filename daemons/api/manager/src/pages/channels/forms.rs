@@ -4,7 +4,9 @@ use axum::extract::{FromRef, FromRequest, Request, State};
 use axum::response::Response;
 use wk_business::actions::{Action, Details, Users};
 use wk_business::channels::{self, ChannelTarget, ListOp};
-use wk_business::dto::{Allowlist, Blob, ChannelCreate, ClearMessages, Denylist, MessageSend, SendHeader, SubscriberAdd, SubscriberRemove};
+use wk_business::dto::{
+    Allowlist, Blob, ChannelCreate, ClearMessages, Denylist, MessageSend, SendHeader, SubscriberAdd, SubscriberRemove,
+};
 use wk_business::error::{ApiError, internal_error};
 use wk_business::restrictions::{Kind, store};
 use wk_business::retention;
@@ -99,22 +101,30 @@ pub(super) async fn change_members(State(pages): State<Pages>, ChannelForm { for
         return form.redirect_back(t.no_uids_given());
     }
     let (channel, users) = (name.to_audit_channel(), Users::from_uids(&uids));
-    let action =
-        if add { Action::AddTo { list: list.into(), channel, users } } else { Action::RemoveFrom { list: list.into(), channel, users } };
+    let action = if add {
+        Action::AddTo { list: list.into(), channel, users }
+    } else {
+        Action::RemoveFrom { list: list.into(), channel, users }
+    };
     let count = t.count(u64::try_from(uids.len()).unwrap_or(0));
     let node = &*pages.node;
     let channel_id = name.id.clone();
     let channel_type = name.kind.0;
     let verb = if add { ListOp::Add } else { ListOp::Remove };
     let changed = match LISTS.iter().find(|(name, _)| *name == list).map(|(_, list)| *list) {
-        Some(pb::List::Allow) => channels::update_allowlist(node, verb, Allowlist { channel_id, channel_type, uids }).await,
-        Some(pb::List::Deny) => channels::update_denylist(node, verb, Denylist { channel_id, channel_type, uids }).await,
+        Some(pb::List::Allow) => {
+            channels::update_allowlist(node, verb, Allowlist { channel_id, channel_type, uids }).await
+        }
+        Some(pb::List::Deny) => {
+            channels::update_denylist(node, verb, Denylist { channel_id, channel_type, uids }).await
+        }
         _ if add => {
             let request = SubscriberAdd { channel_id, channel_type, subscribers: uids, ..SubscriberAdd::default() };
             channels::add_subscribers(node, request).await
         }
         _ => {
-            let request = SubscriberRemove { channel_id, channel_type, subscribers: uids, ..SubscriberRemove::default() };
+            let request =
+                SubscriberRemove { channel_id, channel_type, subscribers: uids, ..SubscriberRemove::default() };
             channels::remove_subscribers(node, request).await
         }
     };
@@ -146,7 +156,9 @@ pub(super) async fn send(State(pages): State<Pages>, ChannelForm { form, name, t
         ..MessageSend::default()
     };
     let describe = |sent: SendResponse| match sent.refusal_reason() {
-        Some(reason) => t.failed(describe_refusal(form.ctx.t, reason, RefusalContext { sender: from, channel: to, refused_by: "" })),
+        Some(reason) => {
+            t.failed(describe_refusal(form.ctx.t, reason, RefusalContext { sender: from, channel: to, refused_by: "" }))
+        }
         None => t.sent(name.title(t)),
     };
     let sent = sending::send(&*pages.node, request).await;
@@ -166,7 +178,8 @@ pub(super) async fn ban(State(pages): State<Pages>, ChannelForm { form, name, t 
         Ok(restriction) => restriction,
         Err(reason) => return form.finish(&action, &t.restriction_invalid(reason)),
     };
-    let result = store(&*pages.node, Kind::Ban, ChannelTarget::new_unvalidated(&name.id, name.kind.0), restriction).await;
+    let result =
+        store(&*pages.node, Kind::Ban, ChannelTarget::new_unvalidated(&name.id, name.kind.0), restriction).await;
     let result = result.map_err(|err| internal_error("更新频道信息失败！", &err));
     finish(&form, &action, result.map(|()| if should_ban { t.ban_done(title) } else { t.unban_channel_done(title) }))
 }

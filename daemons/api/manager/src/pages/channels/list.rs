@@ -72,7 +72,11 @@ struct ChannelRow {
 pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext) -> Response {
     let (url, t) = (PageUrl::from_context(&ctx), ChannelTexts(ctx.t));
     let (search, type_filter) = (url.get("q").trim(), url.get("type").parse().unwrap_or(0));
-    let listing = match timeout(PAGE_DEADLINE, read_page(&pages, search, type_filter, url.get("after"), !url.get("demo").is_empty())).await
+    let listing = match timeout(
+        PAGE_DEADLINE,
+        read_page(&pages, search, type_filter, url.get("after"), !url.get("demo").is_empty()),
+    )
+    .await
     {
         Ok(Ok(rows)) => Listing::Rows(rows),
         Ok(Err(NodeError::ClusterOutdated)) => Listing::ClusterTooOld,
@@ -91,7 +95,13 @@ pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext) -> Respon
 }
 
 /// Reads a page of the list. `include_demo`: includes the channels of the chat demo, which would fill the first pages.
-async fn read_page(pages: &Pages, search: &str, kind: u8, after: &str, include_demo: bool) -> Result<RowPage, NodeError> {
+async fn read_page(
+    pages: &Pages,
+    search: &str,
+    kind: u8,
+    after: &str,
+    include_demo: bool,
+) -> Result<RowPage, NodeError> {
     let request = pb::ChannelsRequest {
         after: decode_cursor(after),
         limit: ROWS,
@@ -115,16 +125,23 @@ async fn read_page(pages: &Pages, search: &str, kind: u8, after: &str, include_d
     let mut rows = load_rows(pages, names).await?;
     // The search text was two names. Show their channel only if it has messages.
     rows.retain(|row| row.name.user_pair().is_none() || row.last_ms > 0);
-    let next =
-        if reply.next.is_empty() { String::new() } else { format!("{}{}", if sorted_by_id { BY_ID_PREFIX } else { "" }, hex(&reply.next)) };
+    let next = if reply.next.is_empty() {
+        String::new()
+    } else {
+        format!("{}{}", if sorted_by_id { BY_ID_PREFIX } else { "" }, hex(&reply.next))
+    };
     Ok(RowPage { rows, next, sorted_by_id, partial, hidden_demo_count })
 }
 
 /// Prefix of the position of a page that is sorted by id.
 const BY_ID_PREFIX: &str = "id-";
 
-/// Reads a page sorted by the newest message. `None`: there are too many channels to sort, or the cluster is overloaded.
-async fn read_newest_first(pages: &Pages, request: pb::ChannelsRequest) -> Result<Option<pb::ChannelsReply>, NodeError> {
+/// Reads a page sorted by the newest message. `None`: there are too many channels to sort, or the cluster is
+/// overloaded.
+async fn read_newest_first(
+    pages: &Pages,
+    request: pb::ChannelsRequest,
+) -> Result<Option<pb::ChannelsReply>, NodeError> {
     match pages.monitor.channels(request).await {
         Err(NodeError::Cluster(err)) if matches!(err.code(), pb::Code::TooLarge | pb::Code::Overloaded) => Ok(None),
         reply => reply.map(Some),
@@ -165,7 +182,12 @@ async fn load_rows(pages: &Pages, names: Vec<ChannelName>) -> Result<Vec<Channel
             members: if name.user_pair().is_some() { 2 } else { members.number },
             messages: super::detail::message_count(&channel_head),
             last_ms: channel_head.last_ms,
-            info: row.value.as_ref().and_then(|row| pb::ChannelInfoRow::decode(&**row).ok()).unwrap_or_default().without_expired(unix_ms()),
+            info: row
+                .value
+                .as_ref()
+                .and_then(|row| pb::ChannelInfoRow::decode(&**row).ok())
+                .unwrap_or_default()
+                .without_expired(unix_ms()),
             name,
         })
     };
@@ -181,7 +203,10 @@ mod tests {
         for text in ["ann ben", "ben@ann", "ann · ben"] {
             assert_eq!(parse_user_pair(text), ChannelName::parse("1", "ann@ben"), "{text}");
         }
-        assert_eq!([parse_user_pair("ann"), parse_user_pair("a b c"), parse_user_pair(""), parse_user_pair("@")], [None, None, None, None]);
+        assert_eq!(
+            [parse_user_pair("ann"), parse_user_pair("a b c"), parse_user_pair(""), parse_user_pair("@")],
+            [None, None, None, None]
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Turns the messages of a channel into table rows. Shows gaps where messages were deleted, and makes payloads readable.
+//! Turns the messages of a channel into table rows. Shows gaps where messages were deleted, and makes payloads
+//! readable.
 
 use serde_json::Value;
 use wk_business::dto::MessageResp;
@@ -49,9 +50,14 @@ pub(super) enum Preview {
     Other(String, String),
 }
 
-/// Creates the rows of a page, newest first. `messages` must be sorted oldest first. `end_seq` is the first sequence after the page; it reveals deleted
-/// messages at the end of the page.
-pub(super) fn history_rows(messages: Vec<MessageResp>, end_seq: u64, show_texts: bool, t: ChannelTexts) -> Vec<HistoryRow> {
+/// Creates the rows of a page, newest first. `messages` must be sorted oldest first. `end_seq` is the first sequence
+/// after the page; it reveals deleted messages at the end of the page.
+pub(super) fn history_rows(
+    messages: Vec<MessageResp>,
+    end_seq: u64,
+    show_texts: bool,
+    t: ChannelTexts,
+) -> Vec<HistoryRow> {
     let (mut rows, mut next_seq) = (Vec::new(), end_seq);
     for message in messages.into_iter().rev() {
         let missing = next_seq.saturating_sub(message.message_seq + 1);
@@ -73,7 +79,8 @@ fn message_row(message: &MessageResp, show_texts: bool, t: ChannelTexts) -> Mess
     if message.header.sync_once == 1 {
         tags.push(t.command());
     }
-    let payload = streamed.map(|stream| &stream.stream_data).filter(|text| !text.is_empty()).unwrap_or(&message.payload);
+    let payload =
+        streamed.map(|stream| &stream.stream_data).filter(|text| !text.is_empty()).unwrap_or(&message.payload);
     let edit = EditMark::from_message(message);
     MessageRow {
         seq: message.message_seq,
@@ -93,18 +100,26 @@ fn message_row(message: &MessageResp, show_texts: bool, t: ChannelTexts) -> Mess
     }
 }
 
-/// Makes a payload readable: the text of `{"type":1,"content":…}`, other JSON as it is, plain text, or else the first bytes.
+/// Makes a payload readable: the text of `{"type":1,"content":…}`, other JSON as it is, plain text, or else the first
+/// bytes.
 fn preview_payload(payload: &[u8], t: ChannelTexts) -> Preview {
-    let Some(text) = std::str::from_utf8(payload).ok().filter(|text| text.chars().all(|ch| !ch.is_control() || ch.is_whitespace())) else {
+    let Some(text) =
+        std::str::from_utf8(payload).ok().filter(|text| text.chars().all(|ch| !ch.is_control() || ch.is_whitespace()))
+    else {
         let hex_bytes: Vec<String> = payload.iter().take(PREVIEW_BYTES).map(|byte| format!("{byte:02x}")).collect();
         let ellipsis = if payload.len() > PREVIEW_BYTES { " …" } else { "" };
         return Preview::Other(t.binary_payload().to_owned(), hex_bytes.join(" ") + ellipsis);
     };
     match serde_json::from_str(text) {
         Ok(Value::Object(fields)) => match fields.get("content") {
-            Some(Value::String(content)) if fields.get("type").is_some_and(|kind| *kind == 1) => Preview::Text(truncate(content)),
+            Some(Value::String(content)) if fields.get("type").is_some_and(|kind| *kind == 1) => {
+                Preview::Text(truncate(content))
+            }
             _ => Preview::Other(
-                fields.get("type").and_then(Value::as_i64).map_or_else(|| "JSON".to_owned(), |kind| t.payload_type(kind)),
+                fields
+                    .get("type")
+                    .and_then(Value::as_i64)
+                    .map_or_else(|| "JSON".to_owned(), |kind| t.payload_type(kind)),
                 truncate(text),
             ),
         },
@@ -149,14 +164,19 @@ mod tests {
             stream_no: "",
             payload,
         };
-        MessageResp::new("g", ChannelType::GROUP, &StoredMessage { message_seq: seq, timestamp_s: 60, message, last_edit: None })
+        MessageResp::new(
+            "g",
+            ChannelType::GROUP,
+            &StoredMessage { message_seq: seq, timestamp_s: 60, message, last_edit: None },
+        )
     }
 
     #[test]
     fn deleted_messages_leave_gaps_and_texts_are_hidden() {
         let messages = vec![message(2, "ann", b"a"), message(3, "", b"bc"), message(6, "ben", b"")];
         let rows = history_rows(messages, 8, false, EN);
-        let seqs: Vec<_> = rows.iter().map(|row| if let HistoryRow::Message(row) = row { row.seq } else { 0 }).collect();
+        let seqs: Vec<_> =
+            rows.iter().map(|row| if let HistoryRow::Message(row) = row { row.seq } else { 0 }).collect();
         assert_eq!(seqs, [0, 6, 0, 3, 2]);
         assert_eq!((&rows[0], &rows[2]), (&HistoryRow::Gap(1), &HistoryRow::Gap(2)));
         let HistoryRow::Message(row) = &rows[3] else { unreachable!() };
@@ -180,7 +200,9 @@ mod tests {
         ] {
             assert_eq!(preview_payload(payload, EN), expected);
         }
-        let Preview::Text(long) = preview_payload("é".repeat(TEXT_CHARS_MAX + 1).as_bytes(), EN) else { unreachable!() };
+        let Preview::Text(long) = preview_payload("é".repeat(TEXT_CHARS_MAX + 1).as_bytes(), EN) else {
+            unreachable!()
+        };
         assert_eq!(long.chars().count(), TEXT_CHARS_MAX + 1);
         let Preview::Other(_, bytes) = preview_payload(&[0; 40], EN) else { unreachable!() };
         assert!(bytes.ends_with("00 …"));

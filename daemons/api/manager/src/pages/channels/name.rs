@@ -1,4 +1,5 @@
-//! Converts between channel ids and the names that pages show. For example, the one-to-one chat `ben@ann` is shown as `ann · ben`.
+//! Converts between channel ids and the names that pages show. For example, the one-to-one chat `ben@ann` is shown as
+//! `ann · ben`.
 
 use wk_business::actions::Channel;
 use wk_proto::cluster::v1 as pb;
@@ -9,7 +10,8 @@ use super::texts::ChannelTexts;
 use crate::pages::names::display_name;
 use crate::pages::path;
 
-/// A channel shown on a page. A channel of type 1 is either a one-to-one chat (a *pair*), or holds the allow and deny lists of one user.
+/// A channel shown on a page. A channel of type 1 is either a one-to-one chat (a *pair*), or holds the allow and deny
+/// lists of one user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ChannelName {
     pub(super) id: String,
@@ -124,7 +126,8 @@ mod tests {
 
     #[test]
     fn person_channel_name_ignores_uid_order() {
-        let (first, second) = (ChannelName::parse("1", "ann@ben").unwrap(), ChannelName::parse("1", "ben@ann").unwrap());
+        let (first, second) =
+            (ChannelName::parse("1", "ann@ben").unwrap(), ChannelName::parse("1", "ben@ann").unwrap());
         assert_eq!(first, second);
         assert_eq!((first.title(EN).as_str(), first.confirmation_text()), ("ann · ben", "ann"));
         assert!(!first.supports_ban() && !first.is_user_lists());
@@ -134,9 +137,16 @@ mod tests {
         assert_eq!((topic.title(EN).as_str(), topic.user_pair()), ("a@b", None));
         let hidden = ChannelName::parse("2", "te\u{200B}am").unwrap();
         assert_eq!(hidden.title(EN), "te⟨200B⟩am");
-        assert!(hidden.is_confirmed("te⟨200B⟩am") && hidden.is_confirmed("te\u{200B}am") && !hidden.is_confirmed("team"));
+        assert!(
+            hidden.is_confirmed("te⟨200B⟩am") && hidden.is_confirmed("te\u{200B}am") && !hidden.is_confirmed("team")
+        );
         assert_eq!(
-            [ChannelName::parse("0", "a"), ChannelName::parse("x", "a"), ChannelName::parse("300", "a"), ChannelName::parse("2", "")],
+            [
+                ChannelName::parse("0", "a"),
+                ChannelName::parse("x", "a"),
+                ChannelName::parse("300", "a"),
+                ChannelName::parse("2", "")
+            ],
             [None, None, None, None]
         );
     }

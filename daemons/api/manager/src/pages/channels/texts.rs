@@ -27,8 +27,11 @@ texts! {
     no_channel_with_prefix(text) = "No channel begins with “{text}”", "没有以 “{text}” 开头的频道";
     no_channels = "Nobody has written yet", "还没有人发送消息";
     no_channels_of_type = "There is no channel of this type", "没有这种类型的频道";
-    search_help = "Search by the beginning of a channel id. For a chat between two people, enter both names: “ann ben”. For a message, put its id into the search field above.", "按 ID 开头查找频道；两人之间的会话请输入两个用户名，如 “ann ben”。查找消息请在上方搜索框输入消息 ID。";
-    empty_list_help = "A channel appears as soon as somebody writes in it, or when you or your backend create it.", "有人发送消息，或由您的后端或您创建后，频道就会出现。";
+    search_help = "Search by the beginning of a channel id. For a chat between two people, enter both names: “ann \
+        ben”. For a message, put its id into the search field above.",
+        "按 ID 开头查找频道；两人之间的会话请输入两个用户名，如 “ann ben”。查找消息请在上方搜索框输入消息 ID。";
+    empty_list_help = "A channel appears as soon as somebody writes in it, or when you or your backend create it.",
+        "有人发送消息，或由您的后端或您创建后，频道就会出现。";
     all_channels = "Show all channels", "显示全部频道";
     demo_channels(count) = "Chat demo: {count}", "聊天演示：{count}";
     search_placeholder = "Channel begins with …", "频道开头……";
@@ -44,15 +47,21 @@ texts! {
     user_lists = "lists of a user", "用户名单";
     next_rows = "Next 20", "后 20 个";
     first_rows = "Back to the first", "回到开头";
-    partial_results = "There are very many channels: each page searches only some of them.", "频道数量极多：每页显示在其中一部分里找到的频道。";
-    sorted_by_id = "By id: there are too many to sort them by their last message.", "按 ID 排序：数量过多，无法按最近消息排序。";
+    partial_results = "There are very many channels: each page searches only some of them.",
+        "频道数量极多：每页显示在其中一部分里找到的频道。";
+    sorted_by_id = "By id: there are too many to sort them by their last message.",
+        "按 ID 排序：数量过多，无法按最近消息排序。";
 
     messages_unreadable = "Messages cannot be read for a moment", "暂时无法读取消息";
     cluster_down = "The cluster process does not answer", "cluster 进程没有响应";
-    cluster_down_help = "Clients stay connected and their messages wait. This page goes on by itself, usually within seconds.", "客户端保持连接，消息正在等待。本页会自动恢复，通常在几秒内。";
+    cluster_down_help =
+        "Clients stay connected and their messages wait. This page goes on by itself, usually within seconds.",
+        "客户端保持连接，消息正在等待。本页会自动恢复，通常在几秒内。";
     view_processes = "Look at the processes", "查看进程";
     cluster_too_old = "This list comes with the new cluster process", "此列表需要新版 cluster 进程";
-    cluster_too_old_help = "An upgrade is under way, and the cluster process is still the old one. You can still open a channel by its type and id: /web/channels/2/team.", "正在升级，cluster 进程仍为旧版本。可直接通过地址打开频道：/web/channels/2/team。";
+    cluster_too_old_help = "An upgrade is under way, and the cluster process is still the old one. You can still open \
+        a channel by its type and id: /web/channels/2/team.",
+        "正在升级，cluster 进程仍为旧版本。可直接通过地址打开频道：/web/channels/2/team。";
 
     new_channel = "New channel…", "新建频道…";
     new_channel_title = "New channel", "新建频道";
@@ -62,7 +71,8 @@ texts! {
     create = "Make channel", "创建频道";
     created(name) = "{name} was made.", "{name} 已创建。";
     already_exists(name) = "Nothing was changed: {name} exists already.", "未做任何更改：{name} 已存在。";
-    invalid_id = "Nothing was changed: an id has 1 to 400 characters, none of them @, # or &.", "未做任何更改：ID 为 1 至 400 个字符，且不能包含 @、# 或 &。";
+    invalid_id = "Nothing was changed: an id has 1 to 400 characters, none of them @, # or &.",
+        "未做任何更改：ID 为 1 至 400 个字符，且不能包含 @、# 或 &。";
     no_uids_given = "Nothing was changed: no user was named.", "未做任何更改：没有填写用户。";
     failed(reason) = "It was not done: {reason}", "未完成：{reason}";
 
@@ -92,7 +102,8 @@ texts! {
     denied = "Denied", "拒绝名单";
     no_members = "Nobody", "没有人";
     allow_list_empty = "Nobody is listed: every member may write.", "名单为空：所有成员都可以发送消息。";
-    user_allow_list_empty = "Nobody is listed. This list applies only with whitelistOffOfPerson: false.", "名单为空。仅在 whitelistOffOfPerson: false 时有效。";
+    user_allow_list_empty = "Nobody is listed. This list applies only with whitelistOffOfPerson: false.",
+        "名单为空。仅在 whitelistOffOfPerson: false 时有效。";
     deny_list_empty = "Nobody is shut out.", "没有人被拒绝。";
     next_users = "Next 20", "后 20 个";
     user_lists_label = "Who may write to", "谁可以发消息给";
@@ -124,11 +135,15 @@ texts! {
     delete_button = "Delete messages…", "删除消息…";
 
     members_title(name) = "Members of {name}", "{name} 的成员";
-    members_help = "Added users get every message from now on and may write. Removed users get no more messages, but keep those already on their devices.", "添加后，用户会收到之后的所有消息并可以发送消息。移除后不再收到消息，已有内容仍保留在其设备上。";
+    members_help = "Added users get every message from now on and may write. Removed users get no more messages, but \
+        keep those already on their devices.",
+        "添加后，用户会收到之后的所有消息并可以发送消息。移除后不再收到消息，已有内容仍保留在其设备上。";
     allowed_title(name) = "Who may write in {name}", "谁可以在 {name} 中发消息";
-    allowed_help = "As soon as this list has a name, users who are not on it can only read.", "名单中有人后，其他成员只能阅读。";
+    allowed_help = "As soon as this list has a name, users who are not on it can only read.",
+        "名单中有人后，其他成员只能阅读。";
     denied_title(name) = "Who may not write in {name}", "谁不能在 {name} 中发消息";
-    denied_help = "Messages of these users are refused, and they are told so. They go on reading.", "这些用户的消息会被拒绝并得到提示，但仍可阅读。";
+    denied_help = "Messages of these users are refused, and they are told so. They go on reading.",
+        "这些用户的消息会被拒绝并得到提示，但仍可阅读。";
     uids_label = "Users, one on each line", "用户，每行一个";
     add = "Add", "添加";
     remove = "Remove", "移除";
@@ -137,11 +152,13 @@ texts! {
 
     remove_button(user) = "Remove {user}…", "移除 {user}…";
     remove_title(user, name) = "Remove {user} from {name}?", "将 {user} 从 {name} 中移除？";
-    remove_help = "This user gets no more messages from the channel, but keeps those already received.", "该用户不再收到此处的消息，已有内容仍保留在其设备上。";
+    remove_help = "This user gets no more messages from the channel, but keeps those already received.",
+        "该用户不再收到此处的消息，已有内容仍保留在其设备上。";
     remove_from_list_help = "This list stops applying to the user at once.", "名单对该用户的限制立即失效。";
 
     send_title(name) = "Send a message to {name}", "向 {name} 发送消息";
-    send_message_help = "It is stored, and everybody in the channel gets it as from this sender.", "消息会被存储，频道内所有人都会收到，显示为该发送者所发。";
+    send_message_help = "It is stored, and everybody in the channel gets it as from this sender.",
+        "消息会被存储，频道内所有人都会收到，显示为该发送者所发。";
     from = "From", "发送者";
     text = "Text", "内容";
     send = "Send", "发送";
@@ -150,7 +167,9 @@ texts! {
     text_too_long = "Nothing was sent: the text is too long.", "未发送：内容过长。";
 
     ban_title(name) = "Ban {name}", "封禁 {name}";
-    ban_channel_help = "Nobody can write there until the ban is over: clients are told that the channel is banned. Everything that was written can still be read.", "封禁结束之前，任何人都不能发送消息，客户端会得到封禁提示。已有消息仍可阅读。";
+    ban_channel_help = "Nobody can write there until the ban is over: clients are told that the channel is banned. \
+        Everything that was written can still be read.",
+        "封禁结束之前，任何人都不能发送消息，客户端会得到封禁提示。已有消息仍可阅读。";
     ban = "Ban", "封禁";
     ban_done(name) = "{name} is banned.", "{name} 已封禁。";
     unban_channel_title(name) = "Lift the ban of {name}", "解除 {name} 的封禁";
@@ -159,7 +178,9 @@ texts! {
     unban_channel_done(name) = "{name} is not banned any more.", "{name} 已解除封禁。";
 
     delete_title(name) = "Delete messages of {name}", "删除 {name} 的消息";
-    delete_help = "They are deleted from the disk and from every history, and nobody can bring them back. What clients have already stays on their devices.", "消息会从磁盘和所有历史记录中删除，无法恢复。客户端上已有的内容仍会保留。";
+    delete_help = "They are deleted from the disk and from every history, and nobody can bring them back. What clients \
+        have already stays on their devices.",
+        "消息会从磁盘和所有历史记录中删除，无法恢复。客户端上已有的内容仍会保留。";
     delete_scope = "Which", "范围";
     all_messages = "All messages", "全部消息";
     older_than_week = "Older than 7 days", "早于 7 天";

@@ -1,4 +1,5 @@
-//! State of the replicated logs: whether all replicas are complete, and which node leads. Read from the answer of the cluster daemon.
+//! State of the replicated logs: whether all replicas are complete, and which node leads. Read from the answer of the
+//! cluster daemon.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,8 @@ use wk_proto::cluster::v1 as pb;
 
 /// Maximum number of entries that a complete replica may lack. Under load some entries are always in flight.
 const IN_FLIGHT_ENTRIES_MAX: u64 = 1_000;
-/// A node that has not answered a leader for this time counts as unreachable. It is asked several times a second. Unit: ms.
+/// A node that has not answered a leader for this time counts as unreachable. It is asked several times a second. Unit:
+/// ms.
 const UNREACHABLE_AFTER_MS: u64 = 3_000;
 
 /// State of the cluster, a log or a replica. The cluster has the state of its worst log.
@@ -75,15 +77,19 @@ impl Replication {
             let replicas = &group.copies;
             let (mut health, mut lag) = (Health::InSync, 0);
             for replica in replicas {
-                let (replica_lag, state) =
-                    (group.last_log.saturating_sub(replica.has.unwrap_or(group.last_log)), replica_health(group, replica));
+                let (replica_lag, state) = (
+                    group.last_log.saturating_sub(replica.has.unwrap_or(group.last_log)),
+                    replica_health(group, replica),
+                );
                 let node = nodes.entry(replica.node).or_insert_with(|| Node { id: replica.node, ..Node::default() });
                 node.lag = node.lag.max(replica_lag);
                 (health, lag) = (health.max(state), lag.max(replica_lag));
             }
             let voters = replicas.iter().filter(|replica| replica.votes);
-            let (voter_count, reachable) =
-                (voters.clone().count(), voters.filter(|replica| replica_health(group, replica) != Health::Unreachable).count());
+            let (voter_count, reachable) = (
+                voters.clone().count(),
+                voters.filter(|replica| replica_health(group, replica) != Health::Unreachable).count(),
+            );
             tolerated_failures = tolerated_failures.min(reachable.saturating_sub(voter_count / 2 + 1));
             if group.leader == 0 {
                 health = Health::Leaderless;
@@ -147,7 +153,8 @@ pub(super) mod tests {
 
     #[test]
     fn single_node_is_in_sync() {
-        let reply = pb::StatusReply { node_id: 7, groups: vec![group(0, 7, vec![replica(7, 5_000, 0)])], ..Default::default() };
+        let reply =
+            pb::StatusReply { node_id: 7, groups: vec![group(0, 7, vec![replica(7, 5_000, 0)])], ..Default::default() };
         let replication = Replication::from_status(&reply);
         assert!(
             replication.is_single_node() && replication.health == Health::InSync && replication.tolerated_failures == 0,
@@ -177,7 +184,11 @@ pub(super) mod tests {
         reply.groups[2].leader = 0;
         let replication = Replication::from_status(&reply);
         assert_eq!((replication.health, replication.count_logs(Health::Leaderless)), (Health::Leaderless, 1));
-        assert_eq!(Replication::from_status(&pb::StatusReply::default()).health, Health::Leaderless, "no log at all is no cluster");
+        assert_eq!(
+            Replication::from_status(&pb::StatusReply::default()).health,
+            Health::Leaderless,
+            "no log at all is no cluster"
+        );
     }
 
     #[test]

@@ -23,23 +23,28 @@ use crate::pages::{Pages, names, not_found, path};
 texts! {
     plugin_configure = "Configure…", "配置…";
     plugin_configure_title(name) = "Configure {name}", "配置 {name}";
-    plugin_configure_help = "The plugin gets the new settings at once. An empty field selects the plugin's own default.", "立即生效。留空则使用插件的默认值。";
+    plugin_configure_help =
+        "The plugin gets the new settings at once. An empty field selects the plugin's own default.",
+        "立即生效。留空则使用插件的默认值。";
     plugin_configure_submit = "Save", "保存";
     plugin_default = "the plugin's default", "使用插件默认值";
     plugin_yes = "yes", "是";
     plugin_no = "no", "否";
     plugin_restart = "Restart…", "重启…";
     plugin_restart_title(name) = "Restart {name}?", "重启 {name}？";
-    plugin_restart_help = "Its routes answer again after a moment. Messages wait for it until its calls time out.", "它的接口稍后恢复。消息会在调用时限内等待它。";
+    plugin_restart_help = "Its routes answer again after a moment. Messages wait for it until its calls time out.",
+        "它的接口稍后恢复。消息会在调用时限内等待它。";
     plugin_restart_submit = "Restart", "重启";
     plugin_start = "Start using", "启用";
     plugin_stop = "Stop using…", "停用…";
     plugin_stop_title(name) = "Stop using {name}?", "停用 {name}？";
-    plugin_stop_help = "Its process ends, messages pass without it, and its routes answer 400 until you start it.", "进程将结束，消息不再经过它，其接口返回 400，直到重新启用。";
+    plugin_stop_help = "Its process ends, messages pass without it, and its routes answer 400 until you start it.",
+        "进程将结束，消息不再经过它，其接口返回 400，直到重新启用。";
     plugin_stop_submit = "Stop using", "停用";
     plugin_remove = "Remove…", "移除…";
     plugin_remove_title(name) = "Remove {name}?", "移除 {name}？";
-    plugin_remove_help = "Its program and its configuration are deleted. Users for whom it answers get no answers.", "程序和配置将被删除。由它回复的用户不再收到回复。";
+    plugin_remove_help = "Its program and its configuration are deleted. Users for whom it answers get no answers.",
+        "程序和配置将被删除。由它回复的用户不再收到回复。";
     plugin_remove_data = "Delete its data, too", "同时删除它的数据";
     plugin_remove_submit = "Remove", "移除";
     plugin_version = "Version", "版本";
@@ -62,7 +67,8 @@ texts! {
     plugin_bind = "Let it answer", "由它回复";
     plugin_unbind = "Take away", "取消";
     plugin_configured(name) = "{name} is configured.", "{name} 已配置。";
-    plugin_configured_offline(name) = "{name} is configured. It gets the new settings when it connects.", "{name} 已配置，连接后生效。";
+    plugin_configured_offline(name) = "{name} is configured. It gets the new settings when it connects.",
+        "{name} 已配置，连接后生效。";
     plugin_restarted(name) = "{name} has started.", "{name} 已启动。";
     plugin_disabled(name) = "{name} is stopped.", "{name} 已停用。";
     plugin_removed(name) = "{name} was removed.", "{name} 已移除。";
@@ -110,15 +116,21 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
     let log = fetch(async { Ok(pages.plugins.call(|mut host| async move { host.log(log).await }).await?.lines) });
     let after = ctx.query_param("after");
     // The part that the page's script reloads does not include the users, so skip them for such a request.
-    let users = async { if ctx.is_part_requested("all") { Err(String::new()) } else { bound_users(&pages, &name, &after).await } };
+    let users = async {
+        if ctx.is_part_requested("all") { Err(String::new()) } else { bound_users(&pages, &name, &after).await }
+    };
     let (found, log, users) = tokio::join!(list_plugins(&pages, &name), log, users);
     let t = ctx.t;
     let entry = match found.map(|mut found| found.pop()) {
         Ok(Some(plugin)) => plugin,
         Ok(None) => return not_found(ctx).await,
-        Err(last_error) => {
-            pb::Plugin { no: name.clone(), last_error, status: pb::Status::Offline.into(), enabled: true, ..pb::Plugin::default() }
-        }
+        Err(last_error) => pb::Plugin {
+            no: name.clone(),
+            last_error,
+            status: pb::Status::Offline.into(),
+            enabled: true,
+            ..pb::Plugin::default()
+        },
     };
     let method_row = |entry: &pb::Calls| MethodRow {
         stats: entry.clone(),
@@ -128,7 +140,11 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
     let page = PluginPage {
         href: path(&["extensions", "plugins", &name]),
         heading: texts::plugin_heading(t, &entry),
-        uptime: if entry.pid == 0 { String::new() } else { t.duration(u64::try_from(unix_ms() - entry.started_at_ms).unwrap_or(0)) },
+        uptime: if entry.pid == 0 {
+            String::new()
+        } else {
+            t.duration(u64::try_from(unix_ms() - entry.started_at_ms).unwrap_or(0))
+        },
         calls: entry.calls.iter().map(method_row).collect(),
         log,
         users,
@@ -145,7 +161,8 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
 
 /// Finds the users of a plugin in one page of all bindings, which are sorted by user.
 async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> Fetched<BoundUsers> {
-    let request = cluster::ScanRequest { list: Some(Binding::list_key()), after: after.to_owned(), limit: SCAN_PAGE_MEMBERS };
+    let request =
+        cluster::ScanRequest { list: Some(Binding::list_key()), after: after.to_owned(), limit: SCAN_PAGE_MEMBERS };
     let scan = tokio::time::timeout(PAGE_DEADLINE, pages.node.scan(request));
     let page = scan.await.map_err(|_| "cluster".to_owned())?.map_err(|err| err.to_string())?;
     let mut bound = page
@@ -154,7 +171,11 @@ async fn bound_users(pages: &Pages, plugin_no: &str, after: &str) -> Fetched<Bou
         .filter_map(|member| Some((member, Binding::parse(&member.uid)?)))
         .filter(|(_, binding)| binding.plugin_no == plugin_no);
     let visible: Vec<_> = bound.by_ref().take(PAGE_ROWS).collect();
-    let last = if bound.next().is_some() { visible.last().map(|(member, _)| *member) } else { page.members.last().filter(|_| page.more) };
+    let last = if bound.next().is_some() {
+        visible.last().map(|(member, _)| *member)
+    } else {
+        page.members.last().filter(|_| page.more)
+    };
     let next = last.map_or("", |member| &member.uid);
     Ok(BoundUsers {
         next: form_urlencoded::byte_serialize(next.as_bytes()).collect(),
@@ -200,8 +221,9 @@ pub(super) async fn handle_action(
             (Action::DisablePlugin { plugin }, outcome.map_err(|err| err.to_string()))
         }
         "remove" => {
-            let outcome =
-                domain::uninstall(host, plugin_no.clone(), form.field("purge") == "1").await.map(|_| t.plugin_removed(&plugin_no));
+            let outcome = domain::uninstall(host, plugin_no.clone(), form.field("purge") == "1")
+                .await
+                .map(|_| t.plugin_removed(&plugin_no));
             (Action::RemovePlugin { plugin }, outcome.map_err(|err| err.to_string()))
         }
         "bind" => (Action::BindPlugin { plugin, user: uid.into() }, bind(&pages, t, &plugin_no, uid, true).await),

@@ -38,8 +38,8 @@ pub(super) fn fields(plugin: &Plugin) -> Vec<Field> {
     plugin.template.iter().map(field).collect()
 }
 
-/// Creates the JSON to store from a submitted form. `form_value` returns a form field by its name. Keys that the plugin no longer defines are kept. An
-/// empty field removes its key, so that the plugin uses its default again.
+/// Creates the JSON to store from a submitted form. `form_value` returns a form field by its name. Keys that the plugin
+/// no longer defines are kept. An empty field removes its key, so that the plugin uses its default again.
 pub(super) fn config_from_form<'a>(plugin: &Plugin, form_value: impl Fn(&str) -> &'a str) -> String {
     let mut config: Map<String, Value> = serde_json::from_str(&plugin.config).unwrap_or_default();
     for definition in &plugin.template {
@@ -60,9 +60,14 @@ mod tests {
 
     #[test]
     fn form_round_trips_the_plugin_config() {
-        let definition = |name: &str, kind: &str| Asked { name: name.into(), r#type: kind.into(), label: String::new() };
-        let template =
-            vec![definition("key", "secret"), definition("size", "number"), definition("on", "bool"), definition("form", "string")];
+        let definition =
+            |name: &str, kind: &str| Asked { name: name.into(), r#type: kind.into(), label: String::new() };
+        let template = vec![
+            definition("key", "secret"),
+            definition("size", "number"),
+            definition("on", "bool"),
+            definition("form", "string"),
+        ];
         let config = r#"{"key":"******","size":5,"on":true,"old":"x"}"#.to_owned();
         let plugin = Plugin { template, config, ..Plugin::default() };
         let values: Vec<_> = fields(&plugin).into_iter().map(|field| (field.name, field.value)).collect();

@@ -8,23 +8,30 @@ use crate::pages::lang::{Lang, texts};
 
 texts! {
     webhooks = "Webhooks", "Webhook";
-    webhooks_intro = "Your backend is notified of every message, of offline receivers, and of users who connect or disconnect. Events that it does not accept are kept and retried.", "后端可以收到每条消息、离线接收者和用户上下线的通知。未被接收的通知会保留等待。";
+    webhooks_intro = "Your backend is notified of every message, of offline receivers, and of users who connect or \
+        disconnect. Events that it does not accept are kept and retried.",
+        "后端可以收到每条消息、离线接收者和用户上下线的通知。未被接收的通知会保留等待。";
     webhook_none = "No backend is told of messages yet", "还没有后端接收消息通知";
     webhook_ok = "takes everything", "接收正常";
     webhook_down(time) = "away for {time}", "离线 {time}";
     webhook_refuses(time) = "refuses for {time}", "拒收 {time}";
     webhook_behind(time) = "{time} behind", "落后 {time}";
-    webhook_refuses_some(refused, requests) = "refuses {refused} of {requests} requests", "{requests} 个请求中拒收 {refused} 个";
-    webhook_heading_refuses_some(name, refused, requests) = "{name} refuses {refused} of {requests} requests", "{name} 在 {requests} 个请求中拒收 {refused} 个";
-    webhook_resend_advice = "They are sent again. The list below says what the backend answers.", "会重新发送。下方列表显示后端的响应。";
+    webhook_refuses_some(refused, requests) = "refuses {refused} of {requests} requests",
+        "{requests} 个请求中拒收 {refused} 个";
+    webhook_heading_refuses_some(name, refused, requests) = "{name} refuses {refused} of {requests} requests",
+        "{name} 在 {requests} 个请求中拒收 {refused} 个";
+    webhook_resend_advice = "They are sent again. The list below says what the backend answers.",
+        "会重新发送。下方列表显示后端的响应。";
     webhook_heading_ok(name) = "{name} takes everything", "{name} 接收正常";
     webhook_heading_down(name, time) = "{name} has been away for {time}", "{name} 已离线 {time}";
     webhook_heading_refuses(name, time) = "{name} has refused everything for {time}", "{name} 已拒收 {time}";
     webhook_heading_several(count) = "{count} backends take nothing", "{count} 个后端不接收事件";
     webhook_heading_behind(name, time) = "{name} is {time} behind", "{name} 落后 {time}";
     webhook_heading_dead(name) = "{name} never took some events", "{name} 有一些事件从未被接收";
-    webhook_retained_advice = "Nothing is lost: what it does not take waits, and is sent in order when it is back.", "没有丢失：未接收的事件会保留，恢复后按顺序发送。";
-    webhook_slow_advice = "It gets the waiting events, oldest first. If it falls further behind, let it answer 200 first and work afterwards.", "积压的事件从最早的开始发送。如果继续落后，请让后端先返回 200 再处理。";
+    webhook_retained_advice = "Nothing is lost: what it does not take waits, and is sent in order when it is back.",
+        "没有丢失：未接收的事件会保留，恢复后按顺序发送。";
+    webhook_slow_advice = "It gets the waiting events, oldest first. If it falls further behind, let it answer 200 \
+        first and work afterwards.", "积压的事件从最早的开始发送。如果继续落后，请让后端先返回 200 再处理。";
     webhook_dead_advice = "Mend the backend, then send them again.", "修复后端后，再次发送即可。";
     webhook_backend = "Backend", "后端";
     backlog_message = "1 message", "1 条消息";
@@ -40,15 +47,19 @@ texts! {
     plugin_calls = "Calls", "调用";
     plugin_failed = "Failed", "失败";
     plugin_p99 = "99 of 100 within", "99% 耗时";
-    plugin_folder(folder) = "Put a program (.wkp) into {folder}, or install one from its address.", "将程序（.wkp）放入 {folder}，或通过地址安装。";
+    plugin_folder(folder) = "Put a program (.wkp) into {folder}, or install one from its address.",
+        "将程序（.wkp）放入 {folder}，或通过地址安装。";
     plugin_install = "Install…", "安装…";
     plugin_install_title = "Install a plugin", "安装插件";
-    plugin_install_help = "It runs as the server's user and can read what the server can: install only programs that you trust.", "它以服务器的用户身份运行，可以读取服务器能读取的内容：请只安装可信的程序。";
+    plugin_install_help =
+        "It runs as the server's user and can read what the server can: install only programs that you trust.",
+        "它以服务器的用户身份运行，可以读取服务器能读取的内容：请只安装可信的程序。";
     plugin_url = "Address of the program", "程序地址";
     plugin_install_submit = "Install", "安装";
     plugin_installed(name) = "{name} is installed.", "{name} 已安装。";
     plugin_not_installed(reason) = "Nothing was installed: {reason}", "未安装：{reason}";
-    plugins_intro = "Programs beside the server: they add routes and pages, see messages and answer users.", "与服务器并行的程序：可以增加接口和页面、处理消息、回复用户。";
+    plugins_intro = "Programs beside the server: they add routes and pages, see messages and answer users.",
+        "与服务器并行的程序：可以增加接口和页面、处理消息、回复用户。";
     plugin_none = "No plugin yet", "还没有插件";
     plugin_ready = "ready", "就绪";
     plugin_starting = "starting", "启动中";
@@ -68,7 +79,8 @@ texts! {
     extensions_unknown = "The state of webhooks or plugins is not known now", "目前无法获知 Webhook 或插件的状态";
     extensions_hook_down = "Your hook before sending does not answer", "发送前的钩子没有响应";
     extensions_hook_advice = "It is asked again about later messages.", "后续消息会再次询问。";
-    extensions_datasource_down = "Your backend does not say who is a member or a system account", "后端没有回答谁是成员或系统账号";
+    extensions_datasource_down = "Your backend does not say who is a member or a system account",
+        "后端没有回答谁是成员或系统账号";
     extensions_bad_response = "What your backend answers cannot be read", "无法理解后端的应答";
     hooks_heading = "Your backend decides", "由后端决定";
     hook_purpose_send = "May this message be sent?", "这条消息可以发送吗？";
@@ -80,7 +92,9 @@ texts! {
     hook_state_bad_response(reason) = "answers in the wrong format: {reason}", "有响应，但格式不对：{reason}";
     hook_state_down_allowing = "does not answer: messages are sent without it", "无响应：消息直接发送";
     hook_state_down_refusing = "does not answer: messages are refused", "无响应：消息被拒绝";
-    hook_verdicts(allowed, refused, changed, timeouts) = "{allowed} allowed, {refused} refused, {changed} changed, {timeouts} without an answer", "允许 {allowed}，拒绝 {refused}，修改 {changed}，无响应 {timeouts}";
+    hook_verdicts(allowed, refused, changed, timeouts) =
+        "{allowed} allowed, {refused} refused, {changed} changed, {timeouts} without an answer",
+        "允许 {allowed}，拒绝 {refused}，修改 {changed}，无响应 {timeouts}";
 }
 
 /// A state as it is shown: the CSS class of its indicator (`.state` in `style.css`), and its text.
@@ -94,7 +108,8 @@ fn badge(class: &'static str, text: impl Into<String>) -> Badge {
     Badge { class, text: text.into() }
 }
 
-/// Returns the time since `since_ms`, but at least 10 s: smaller values would change with every update of the page. Unit: ms.
+/// Returns the time since `since_ms`, but at least 10 s: smaller values would change with every update of the page.
+/// Unit: ms.
 pub(super) fn elapsed_ms(now_ms: i64, since_ms: u64) -> u64 {
     u64::try_from(now_ms).unwrap_or(0).saturating_sub(since_ms).max(10_000)
 }
@@ -107,7 +122,9 @@ pub(super) fn plugin_name(plugin: &Plugin) -> &str {
 /// Describes the state of a webhook for a table.
 pub(super) fn webhook_badge(t: Lang, endpoint: &Endpoint, now_ms: i64) -> Badge {
     match endpoint.state() {
-        EndpointState::Down if endpoint.away => badge("bad", t.webhook_down(t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
+        EndpointState::Down if endpoint.away => {
+            badge("bad", t.webhook_down(t.duration(elapsed_ms(now_ms, endpoint.since_ms))))
+        }
         EndpointState::Down => badge("bad", t.webhook_refuses(t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
         EndpointState::Slow => badge("warn", t.webhook_behind(t.duration(elapsed_ms(now_ms, endpoint.oldest_ms)))),
         _ if endpoint.refused > 0 => badge("warn", t.webhook_refuses_some(endpoint.refused, endpoint.requests)),
@@ -115,10 +132,12 @@ pub(super) fn webhook_badge(t: Lang, endpoint: &Endpoint, now_ms: i64) -> Badge 
     }
 }
 
-/// Says how much waits for a webhook, in the same way as `wkctl webhooks`: messages, and separately notices about users.
+/// Says how much waits for a webhook, in the same way as `wkctl webhooks`: messages, and separately notices about
+/// users.
 pub(super) fn describe_backlog(t: Lang, events: u64, notices: u64) -> String {
     let messages = events.saturating_sub(notices);
-    let messages_text = if messages == 1 { t.backlog_message().to_owned() } else { t.backlog_messages(t.count(messages)) };
+    let messages_text =
+        if messages == 1 { t.backlog_message().to_owned() } else { t.backlog_messages(t.count(messages)) };
     let notices_text = if notices == 1 { t.backlog_notice().to_owned() } else { t.backlog_notices(t.count(notices)) };
     match (messages, notices) {
         (_, 0) => t.count(messages),
@@ -131,18 +150,22 @@ pub(super) fn describe_backlog(t: Lang, events: u64, notices: u64) -> String {
 pub(super) fn webhook_heading(t: Lang, endpoint: &Endpoint, now_ms: i64) -> (Badge, &'static str) {
     let name = &endpoint.name;
     match endpoint.state() {
-        EndpointState::Down if endpoint.away => {
-            (badge("bad", t.webhook_heading_down(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))), t.webhook_retained_advice())
-        }
-        EndpointState::Down => {
-            (badge("bad", t.webhook_heading_refuses(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))), t.webhook_retained_advice())
-        }
-        EndpointState::Slow => {
-            (badge("warn", t.webhook_heading_behind(name, t.duration(elapsed_ms(now_ms, endpoint.oldest_ms)))), t.webhook_slow_advice())
-        }
-        _ if endpoint.refused > 0 => {
-            (badge("warn", t.webhook_heading_refuses_some(name, endpoint.refused, endpoint.requests)), t.webhook_resend_advice())
-        }
+        EndpointState::Down if endpoint.away => (
+            badge("bad", t.webhook_heading_down(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
+            t.webhook_retained_advice(),
+        ),
+        EndpointState::Down => (
+            badge("bad", t.webhook_heading_refuses(name, t.duration(elapsed_ms(now_ms, endpoint.since_ms)))),
+            t.webhook_retained_advice(),
+        ),
+        EndpointState::Slow => (
+            badge("warn", t.webhook_heading_behind(name, t.duration(elapsed_ms(now_ms, endpoint.oldest_ms)))),
+            t.webhook_slow_advice(),
+        ),
+        _ if endpoint.refused > 0 => (
+            badge("warn", t.webhook_heading_refuses_some(name, endpoint.refused, endpoint.requests)),
+            t.webhook_resend_advice(),
+        ),
         _ if endpoint.dead > 0 => (badge("warn", t.webhook_heading_dead(name)), t.webhook_dead_advice()),
         _ => (badge("", t.webhook_heading_ok(name)), ""),
     }
@@ -193,14 +216,18 @@ impl ExtensionsHealth<'_> {
         if self.hook_down {
             return (badge("bad", t.extensions_hook_down()), t.extensions_hook_advice());
         }
-        let down_count = self.webhooks.unwrap_or_default().iter().filter(|endpoint| endpoint.state() == EndpointState::Down).count();
+        let down_count =
+            self.webhooks.unwrap_or_default().iter().filter(|endpoint| endpoint.state() == EndpointState::Down).count();
         if down_count > 1 {
             return (badge("bad", t.webhook_heading_several(down_count)), t.webhook_retained_advice());
         }
         let webhooks = self.webhooks.unwrap_or_default().iter().map(|endpoint| webhook_heading(t, endpoint, now_ms));
-        let plugins = self.plugins.unwrap_or_default().iter().map(|plugin| (plugin_heading(t, plugin), t.plugin_log_advice()));
+        let plugins =
+            self.plugins.unwrap_or_default().iter().map(|plugin| (plugin_heading(t, plugin), t.plugin_log_advice()));
         let headings: Vec<_> = webhooks.chain(plugins).collect();
-        if let Some(worst) = ["bad", "warn"].iter().find_map(|class| headings.iter().find(|(heading, _)| heading.class == *class)) {
+        if let Some(worst) =
+            ["bad", "warn"].iter().find_map(|class| headings.iter().find(|(heading, _)| heading.class == *class))
+        {
             return worst.clone();
         }
         let text = match (self.webhooks, self.plugins) {
@@ -255,7 +282,8 @@ mod tests {
     }
 
     fn heading_for(webhooks: &[Endpoint], plugins: &[Plugin]) -> (String, &'static str) {
-        let health = ExtensionsHealth { webhooks: Some(webhooks), plugins: Some(plugins), hook_down: false, no_hooks: true };
+        let health =
+            ExtensionsHealth { webhooks: Some(webhooks), plugins: Some(plugins), hook_down: false, no_hooks: true };
         let (badge, _) = health.heading(Lang::English, NOW_MS);
         (badge.text, badge.class)
     }
@@ -265,20 +293,33 @@ mod tests {
         let ok = endpoint(EndpointState::Ok, false);
         let broken = Plugin { name: "b.wkp".into(), status: Status::Error.into(), ..Plugin::default() };
         let half_refused = Endpoint { refused: 5, requests: 10, ..ok.clone() };
-        assert_eq!(heading_for(std::slice::from_ref(&half_refused), &[]), ("crm refuses 5 of 10 requests".into(), "warn"));
+        assert_eq!(
+            heading_for(std::slice::from_ref(&half_refused), &[]),
+            ("crm refuses 5 of 10 requests".into(), "warn")
+        );
         assert_eq!(webhook_badge(Lang::English, &half_refused, NOW_MS).text, "refuses 5 of 10 requests");
         assert_eq!(heading_for(&[], &[]), ("Nothing is connected yet".into(), ""));
         assert_eq!(heading_for(std::slice::from_ref(&ok), &[]), ("Webhooks and plugins work".into(), ""));
         let slow = endpoint(EndpointState::Slow, false);
         assert_eq!(heading_for(&[ok.clone(), slow.clone()], &[]), ("crm is 22 min behind".into(), "warn"));
-        assert_eq!(heading_for(&[slow, endpoint(EndpointState::Down, true)], &[]), ("crm has been away for 22 min".into(), "bad"));
+        assert_eq!(
+            heading_for(&[slow, endpoint(EndpointState::Down, true)], &[]),
+            ("crm has been away for 22 min".into(), "bad")
+        );
         let both = [endpoint(EndpointState::Down, true), endpoint(EndpointState::Down, false)];
         assert_eq!(heading_for(&both, &[]).0, "2 backends take nothing");
-        assert_eq!(heading_for(&[endpoint(EndpointState::Down, false)], &[]).0, "crm has refused everything for 22 min");
-        assert_eq!(heading_for(&[Endpoint { dead: 3, ..ok }], std::slice::from_ref(&broken)), ("b.wkp does not run".into(), "bad"));
+        assert_eq!(
+            heading_for(&[endpoint(EndpointState::Down, false)], &[]).0,
+            "crm has refused everything for 22 min"
+        );
+        assert_eq!(
+            heading_for(&[Endpoint { dead: 3, ..ok }], std::slice::from_ref(&broken)),
+            ("b.wkp does not run".into(), "bad")
+        );
         let unknown = ExtensionsHealth { webhooks: None, plugins: Some(&[]), hook_down: false, no_hooks: true };
         assert!(unknown.heading(Lang::English, NOW_MS).0.text.contains("not known"));
-        let without_hook = ExtensionsHealth { webhooks: Some(&[]), plugins: Some(&[broken]), hook_down: true, no_hooks: false };
+        let without_hook =
+            ExtensionsHealth { webhooks: Some(&[]), plugins: Some(&[broken]), hook_down: true, no_hooks: false };
         assert_eq!(without_hook.heading(Lang::Chinese, NOW_MS).0.text, "发送前的钩子没有响应");
     }
 

@@ -1,4 +1,5 @@
-//! The page of one webhook: its last requests, its dead letters (events that were given up), and the actions that operators can take.
+//! The page of one webhook: its last requests, its dead letters (events that were given up), and the actions that
+//! operators can take.
 
 use askama::Template;
 use axum::extract::{Path, State};
@@ -25,20 +26,25 @@ texts! {
     webhook_test = "Send a test event", "发送测试事件";
     webhook_replay = "Replay from…", "重放…";
     webhook_replay_title(name) = "Send old messages to {name} again?", "向 {name} 重新发送旧消息？";
-    webhook_replay_help = "They are sent alongside new messages, marked with webhook-replay: 1. Your backend must drop duplicates.", "旧消息与新消息并行发送，并带有 webhook-replay: 1 标记。后端需要自行去重。";
+    webhook_replay_help =
+        "They are sent alongside new messages, marked with webhook-replay: 1. Your backend must drop duplicates.",
+        "旧消息与新消息并行发送，并带有 webhook-replay: 1 标记。后端需要自行去重。";
     webhook_replay_since = "Messages of the last", "最近的消息";
     webhook_replay_submit = "Replay", "重放";
     webhook_skip = "Skip what waits…", "跳过积压…";
     webhook_skip_title(name) = "Skip the events that wait for {name}?", "跳过等待 {name} 的事件？";
-    webhook_skip_help = "It gets only new events from now on. Skipped messages can be replayed later, but notices about users are lost.", "之后只接收新事件。消息稍后可以重放，用户通知将被丢弃。";
+    webhook_skip_help = "It gets only new events from now on. Skipped messages can be replayed later, but notices \
+        about users are lost.", "之后只接收新事件。消息稍后可以重放，用户通知将被丢弃。";
     webhook_skip_submit = "Skip", "跳过";
     webhook_retry = "Send them again…", "再次发送…";
     webhook_retry_title(name) = "Send again what {name} never took?", "再次发送 {name} 从未接收的事件？";
-    webhook_retry_help = "Oldest first, each once. What is refused again stays here.", "从最早的开始，每个只发送一次。再次被拒收的会保留在这里。";
+    webhook_retry_help = "Oldest first, each once. What is refused again stays here.",
+        "从最早的开始，每个只发送一次。再次被拒收的会保留在这里。";
     webhook_retry_submit = "Send again", "再次发送";
     webhook_discard = "Remove them…", "删除…";
     webhook_discard_title(name) = "Remove what {name} never took?", "删除 {name} 从未接收的事件？";
-    webhook_discard_help = "Your backend will never hear of them. Stored messages stay in their channels.", "后端将永远收不到它们。已存储的消息仍保留在频道中。";
+    webhook_discard_help = "Your backend will never hear of them. Stored messages stay in their channels.",
+        "后端将永远收不到它们。已存储的消息仍保留在频道中。";
     webhook_discard_submit = "Remove", "删除";
     webhook_address = "Address", "地址";
     webhook_events = "Hears of", "接收事件";
@@ -62,19 +68,27 @@ texts! {
     webhook_dead_notice = "a notice about users", "用户通知";
     webhook_dead_expired(count) = "messages that waited too long: {count}", "{count} 条等待过久的消息";
     webhook_attempts = "Attempts", "尝试次数";
-    webhook_dead_error(reason) = "What it never took cannot be read now: {reason}", "目前无法读取从未接收的事件：{reason}";
+    webhook_dead_error(reason) = "What it never took cannot be read now: {reason}",
+        "目前无法读取从未接收的事件：{reason}";
     oldest_first = "From the oldest", "从最早的开始";
     show_more = "Show more", "显示更多";
     back_to_extensions = "All extensions", "全部扩展";
     webhook_test_ok(name, time) = "{name} took the test event in {time}.", "{name} 在 {time}内接收了测试事件。";
-    webhook_test_failed(name, reason) = "{name} did not take the test event: {reason}", "{name} 没有接收测试事件：{reason}";
-    webhook_replaying(name, time) = "{name} gets the messages of the last {time} again.", "正在向 {name} 重新发送最近 {time}的消息。";
-    webhook_skipped(name, count) = "Events passed over: {count}. {name} gets what comes from now on.", "已跳过 {count} 个事件，{name} 从现在开始接收新事件。";
+    webhook_test_failed(name, reason) = "{name} did not take the test event: {reason}",
+        "{name} 没有接收测试事件：{reason}";
+    webhook_replaying(name, time) = "{name} gets the messages of the last {time} again.",
+        "正在向 {name} 重新发送最近 {time}的消息。";
+    webhook_skipped(name, count) = "Events passed over: {count}. {name} gets what comes from now on.",
+        "已跳过 {count} 个事件，{name} 从现在开始接收新事件。";
     webhook_discarded(count) = "Events removed: {count}.", "已删除 {count} 个事件。";
     webhook_retried(count) = "Events taken: {count}. None is left.", "已接收 {count} 个事件，没有剩余。";
-    webhook_retry_unfinished(count) = "Events taken so far: {count}. Others are left: send them, too.", "目前已接收 {count} 个事件。其余的可以继续发送。";
-    webhook_retry_refused(count, refused, reason) = "Events taken: {count}. Refused again: {refused}, because {reason}", "已接收 {count} 个事件，{refused} 个再次被拒收：{reason}";
-    webhook_retry_aborted(count, name, reason) = "Events taken: {count}. Then {name} took nothing more: {reason}", "已接收 {count} 个事件，随后 {name} 不再接收：{reason}";
+    webhook_retry_unfinished(count) = "Events taken so far: {count}. Others are left: send them, too.",
+        "目前已接收 {count} 个事件。其余的可以继续发送。";
+    webhook_retry_refused(count, refused, reason) =
+        "Events taken: {count}. Refused again: {refused}, because {reason}",
+        "已接收 {count} 个事件，{refused} 个再次被拒收：{reason}";
+    webhook_retry_aborted(count, name, reason) = "Events taken: {count}. Then {name} took nothing more: {reason}",
+        "已接收 {count} 个事件，随后 {name} 不再接收：{reason}";
     nothing_changed(reason) = "Nothing was changed: {reason}", "未做任何更改：{reason}";
 }
 
@@ -144,11 +158,13 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
     let found = match endpoints {
         Ok(endpoints) => endpoints.into_iter().find(|endpoint| endpoint.name == name),
         // The state is unknown, but the deliveries that this process remembers can be shown.
-        Err(error) => pages.config.webhook.endpoints.iter().any(|endpoint| endpoint.name == name).then(|| pb::Endpoint {
-            name: name.clone(),
-            error,
-            ..pb::Endpoint::default()
-        }),
+        Err(error) => {
+            pages.config.webhook.endpoints.iter().any(|endpoint| endpoint.name == name).then(|| pb::Endpoint {
+                name: name.clone(),
+                error,
+                ..pb::Endpoint::default()
+            })
+        }
     };
     let Some(entry) = found else { return not_found(ctx).await };
     let deliveries = pages.webhooks.deliveries(Request::new(pb::DeliveriesRequest { name: name.clone() })).await;
@@ -189,11 +205,15 @@ pub(super) async fn show(State(pages): State<Pages>, Path(name): Path<String>, c
 
 /// Reads the dead letters after `cursor`, oldest first.
 async fn read_dead_letters(pages: &Pages, t: Lang, name: &str, cursor: &str) -> Fetched<DeadLetterPage> {
-    let request = cluster::DeadRequest { endpoint: name.to_owned(), after: parse_cursor(name, cursor), limit: DEAD_LETTER_ROWS };
+    let request =
+        cluster::DeadRequest { endpoint: name.to_owned(), after: parse_cursor(name, cursor), limit: DEAD_LETTER_ROWS };
     let reply = fetch(async { Ok(pages.webhooks.dead(Request::new(request)).await?.into_inner()) }).await?;
     let last = reply.letters.last().and_then(|dead_letter| dead_letter.key.as_ref()).filter(|_| reply.more);
     let next = last.map(|key| format!("{}.{}", key.time_ms, key.number)).unwrap_or_default();
-    Ok(DeadLetterPage { rows: reply.letters.into_iter().map(|dead_letter| dead_letter_row(t, dead_letter)).collect(), next })
+    Ok(DeadLetterPage {
+        rows: reply.letters.into_iter().map(|dead_letter| dead_letter_row(t, dead_letter)).collect(),
+        next,
+    })
 }
 
 /// Parses `<time>.<number>`, the format of [`DeadLetterPage::next`].
@@ -206,18 +226,32 @@ fn dead_letter_row(t: Lang, dead_letter: cluster::DeadLetter) -> DeadLetterRow {
     let (description, href) = match dead_letter.what {
         Some(What::Message(position)) => {
             let channel = position.channel.unwrap_or_default();
-            (t.webhook_dead_message(position.seq, &channel.id), path(&["channels", &channel.r#type.to_string(), &channel.id]))
+            (
+                t.webhook_dead_message(position.seq, &channel.id),
+                path(&["channels", &channel.r#type.to_string(), &channel.id]),
+            )
         }
         Some(What::Passed(expired)) => (t.webhook_dead_expired(t.count(expired.messages)), String::new()),
         // Do not show the body: it may contain texts of users.
         Some(What::Body(_)) | None => (t.webhook_dead_notice().to_owned(), String::new()),
     };
     let at_ms = dead_letter.key.map_or(0, |key| i64::try_from(key.time_ms).unwrap_or(0));
-    DeadLetterRow { at_ms, event: dead_letter.event, description, href, attempts: dead_letter.attempts, reason: dead_letter.reason }
+    DeadLetterRow {
+        at_ms,
+        event: dead_letter.event,
+        description,
+        href,
+        attempts: dead_letter.attempts,
+        reason: dead_letter.reason,
+    }
 }
 
 /// Carries out the actions of the page.
-pub(super) async fn handle_action(State(pages): State<Pages>, Path((name, verb)): Path<(String, String)>, form: PostedForm) -> Response {
+pub(super) async fn handle_action(
+    State(pages): State<Pages>,
+    Path((name, verb)): Path<(String, String)>,
+    form: PostedForm,
+) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_NODE) {
         return refusal;
     }
@@ -227,7 +261,10 @@ pub(super) async fn handle_action(State(pages): State<Pages>, Path((name, verb))
         "replay" => (Action::ReplayWebhook { webhook }, replay(&pages, t, &name, form.field("minutes")).await),
         "skip" => (Action::SkipWebhook { webhook }, skip(&pages, t, &name).await),
         "forget" => (Action::ForgetWebhook { webhook }, discard(&pages, t, &name).await),
-        "retry" => (Action::RetryWebhook { webhook }, retry(&pages, &name).await.map(|totals| texts::describe_retry(t, &name, &totals))),
+        "retry" => (
+            Action::RetryWebhook { webhook },
+            retry(&pages, &name).await.map(|totals| texts::describe_retry(t, &name, &totals)),
+        ),
         _ => return not_found(form.ctx).await,
     };
     let message = result.unwrap_or_else(|status| t.nothing_changed(shorten(&t.translate(status.message()))));
@@ -237,7 +274,11 @@ pub(super) async fn handle_action(State(pages): State<Pages>, Path((name, verb))
 async fn send_test_event(pages: &Pages, t: Lang, name: &str) -> Result<String, Status> {
     let reply = pages.webhooks.test(Request::new(pb::TestRequest { name: name.to_owned() })).await?.into_inner();
     let duration = texts::format_ms(t, reply.took_ms);
-    Ok(if reply.taken { t.webhook_test_ok(name, duration) } else { t.webhook_test_failed(name, shorten(&t.translate(&reply.error))) })
+    Ok(if reply.taken {
+        t.webhook_test_ok(name, duration)
+    } else {
+        t.webhook_test_failed(name, shorten(&t.translate(&reply.error)))
+    })
 }
 
 async fn replay(pages: &Pages, t: Lang, name: &str, minutes: &str) -> Result<String, Status> {
@@ -259,7 +300,8 @@ async fn discard(pages: &Pages, t: Lang, name: &str) -> Result<String, Status> {
     Ok(t.webhook_discarded(t.count(pages.webhooks.forget_dead(Request::new(request)).await?.into_inner().letters)))
 }
 
-/// Sends dead letters again, page by page, until each was tried once, the endpoint is down, or [`DEAD_LETTER_RETRY_TIMEOUT`] is over.
+/// Sends dead letters again, page by page, until each was tried once, the endpoint is down, or
+/// [`DEAD_LETTER_RETRY_TIMEOUT`] is over.
 async fn retry(pages: &Pages, name: &str) -> Result<pb::RetryDeadReply, Status> {
     let deadline = Instant::now() + DEAD_LETTER_RETRY_TIMEOUT;
     let mut totals = pb::RetryDeadReply::default();
@@ -295,7 +337,10 @@ mod tests {
         let channel = Some(cluster::ChannelRef { id: "a/b".into(), r#type: 2 });
         let dead_letter = |what| cluster::DeadLetter { what: Some(what), ..cluster::DeadLetter::default() };
         let message = dead_letter_row(Lang::English, dead_letter(What::Message(cluster::Position { channel, seq: 7 })));
-        assert_eq!((message.description.as_str(), message.href.as_str()), ("message 7 of a/b", "/web/channels/2/a%2Fb"));
+        assert_eq!(
+            (message.description.as_str(), message.href.as_str()),
+            ("message 7 of a/b", "/web/channels/2/a%2Fb")
+        );
         let notice = dead_letter_row(Lang::English, dead_letter(What::Body(b"secret".to_vec())));
         assert_eq!((notice.description.as_str(), notice.href.as_str()), ("a notice about users", ""));
     }

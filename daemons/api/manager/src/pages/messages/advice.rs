@@ -75,9 +75,15 @@ mod tests {
         };
         assert_eq!(advise(Reason::SUBSCRIBER_NOT_EXIST, ("team", 2)), Some(Advice::AddMember));
         assert_eq!(href(Reason::IN_BLACKLIST), "/web/channels/2/team?list=denied");
-        assert_eq!((href(Reason::SEND_BAN), href(Reason::BAN)), ("/web/users/ann".to_owned(), "/web/channels/2/team".to_owned()));
+        assert_eq!(
+            (href(Reason::SEND_BAN), href(Reason::BAN)),
+            ("/web/users/ann".to_owned(), "/web/channels/2/team".to_owned())
+        );
         assert_eq!(advise(Reason::RATE_LIMIT, ("team", 2)), Some(Advice::Retry));
         // A person channel has no members, and neither has an unknown channel.
-        assert_eq!((advise(Reason::SUBSCRIBER_NOT_EXIST, ("ben", 1)), advise(Reason::SUBSCRIBER_NOT_EXIST, ("", 0))), (None, None));
+        assert_eq!(
+            (advise(Reason::SUBSCRIBER_NOT_EXIST, ("ben", 1)), advise(Reason::SUBSCRIBER_NOT_EXIST, ("", 0))),
+            (None, None)
+        );
     }
 }

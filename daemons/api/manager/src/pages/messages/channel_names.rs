@@ -1,4 +1,5 @@
-//! Finds channels by the names that people use: a group by its id, a one-to-one chat by both uids. This way operators need not enter a channel type.
+//! Finds channels by the names that people use: a group by its id, a one-to-one chat by both uids. This way operators
+//! need not enter a channel type.
 
 use wk_business::conversations::lookup_all;
 use wk_business::node::{Node, NodeError};
@@ -21,7 +22,12 @@ pub(super) async fn resolve_channels(node: &dyn Node, params: &MessageQuery) -> 
     let heads = candidates.iter().map(|channel| pb::Query { of: Some(pb::query::Of::Head(head(channel))) }).collect();
     let heads = lookup_all(node, heads).await?;
     let has_messages = |response: &pb::Answer| response.head.as_ref().is_some_and(|head| head.last > 0);
-    Ok(candidates.into_iter().zip(heads).filter(|(_, response)| has_messages(response)).map(|(channel, _)| channel).collect())
+    Ok(candidates
+        .into_iter()
+        .zip(heads)
+        .filter(|(_, response)| has_messages(response))
+        .map(|(channel, _)| channel)
+        .collect())
 }
 
 /// Returns every channel that this name may mean. `sender`: sender of the wanted messages. Empty: unknown.
@@ -43,10 +49,16 @@ mod tests {
             candidate_channels(name, sender).contains(&pb::ChannelRef { id: id.to_owned(), r#type: kind.0.into() })
         };
         let pair = person_channel_id("ann", "ben");
-        assert!(is_candidate("team", "", ChannelType::GROUP, "team") && is_candidate("team", "ann", ChannelType::GROUP, "team"));
+        assert!(
+            is_candidate("team", "", ChannelType::GROUP, "team")
+                && is_candidate("team", "ann", ChannelType::GROUP, "team")
+        );
         for (name, sender) in [("ann ben", ""), ("ben@ann", ""), ("ann@ben", "carla"), ("ben", "ann")] {
             assert!(is_candidate(name, sender, ChannelType::PERSON, &pair), "{name} {sender}");
         }
-        assert!(candidate_channels("ben", "").iter().all(|channel| channel.r#type != 1), "one name alone does not identify a chat");
+        assert!(
+            candidate_channels("ben", "").iter().all(|channel| channel.r#type != 1),
+            "one name alone does not identify a chat"
+        );
     }
 }

@@ -92,12 +92,17 @@ impl WebhookDelivery {
     /// Describes an endpoint. `None`: it does not get these events.
     fn for_endpoint(t: Lang, endpoint: &Endpoint, stored_ms: i64) -> Option<Self> {
         let is_subscribed = endpoint.events.iter().any(|event| [MSG_NOTIFY, MSG_OFFLINE].contains(&event.as_str()));
-        // Events are delivered in order, so the message still waits unless the oldest waiting event is newer. Times are in whole seconds.
+        // Events are delivered in order, so the message still waits unless the oldest waiting event is newer. Times are
+        // in whole seconds.
         let is_pending = endpoint.oldest_ms > 0 && endpoint.oldest_ms <= stored_ms.unsigned_abs().saturating_add(999);
         is_subscribed.then(|| Self {
             text: if is_pending { t.backend_pending(&endpoint.name) } else { t.backend_notified(&endpoint.name) },
             href: path(&["extensions", "webhooks", &endpoint.name]),
-            dead_letters: if endpoint.dead == 0 { String::new() } else { t.backend_dead_letters(t.count(endpoint.dead)) },
+            dead_letters: if endpoint.dead == 0 {
+                String::new()
+            } else {
+                t.backend_dead_letters(t.count(endpoint.dead))
+            },
         })
     }
 }
@@ -125,10 +130,14 @@ pub(super) async fn load_delivery(pages: &Pages, t: Lang, message: &MessageInfo,
         state: ReceiverState::from_reader(&reader, message),
         uid: reader.uid,
     };
-    let deliveries = endpoints
-        .ok()
-        .map(|endpoints| endpoints.iter().filter_map(|endpoint| WebhookDelivery::for_endpoint(t, endpoint, message.stored_ms)).collect());
-    Delivery { receivers: page.map(|page| page.members.into_iter().map(receiver).collect()), next, webhooks: deliveries }
+    let deliveries = endpoints.ok().map(|endpoints| {
+        endpoints.iter().filter_map(|endpoint| WebhookDelivery::for_endpoint(t, endpoint, message.stored_ms)).collect()
+    });
+    Delivery {
+        receivers: page.map(|page| page.members.into_iter().map(receiver).collect()),
+        next,
+        webhooks: deliveries,
+    }
 }
 
 #[cfg(test)]
@@ -140,11 +149,20 @@ mod tests {
     fn receiver_state_follows_read_position_and_presence() {
         let state = |uid: &str, online, read_seq| {
             ReceiverState::from_reader(
-                &Reader { uid: uid.into(), online, read_to_msg_seq: read_seq, unread: None, joined_after_msg_seq: None },
+                &Reader {
+                    uid: uid.into(),
+                    online,
+                    read_to_msg_seq: read_seq,
+                    unread: None,
+                    joined_after_msg_seq: None,
+                },
                 &message(),
             )
         };
-        assert_eq!([state("ann", Some(0), None), state("ben", Some(0), Some(64))], [ReceiverState::Author, ReceiverState::Read]);
+        assert_eq!(
+            [state("ann", Some(0), None), state("ben", Some(0), Some(64))],
+            [ReceiverState::Author, ReceiverState::Read]
+        );
         assert_eq!(
             [state("ben", Some(1), Some(63)), state("ben", Some(0), None), state("ben", None, None)],
             [ReceiverState::Online, ReceiverState::Offline, ReceiverState::Unknown]
@@ -159,7 +177,10 @@ mod tests {
             WebhookDelivery::for_endpoint(Lang::English, &endpoint, 5_000).map(|status_text| status_text.text)
         };
         let (notified, pending) = ("crm was told".to_owned(), "crm was not told yet".to_owned());
-        assert_eq!([status_text(&[MSG_NOTIFY], 0), status_text(&[MSG_OFFLINE], 6_000)], [Some(notified.clone()), Some(notified)]);
+        assert_eq!(
+            [status_text(&[MSG_NOTIFY], 0), status_text(&[MSG_OFFLINE], 6_000)],
+            [Some(notified.clone()), Some(notified)]
+        );
         assert_eq!([status_text(&[MSG_NOTIFY], 5_000), status_text(&["user.onlinestatus"], 1)], [Some(pending), None]);
     }
 }

@@ -32,7 +32,9 @@ impl EditMark {
         let has_stream_text = message.change == MessageChange::StreamEnd || message.stream.is_some();
         let at_ms = message.updated_at_ms.filter(|_| !has_stream_text)?;
         // An author can write any name into the payload.
-        let revoker = |recall: Recall| if message.change == MessageChange::UserEdit { message.from_uid.clone() } else { recall.revoker };
+        let revoker = |recall: Recall| {
+            if message.change == MessageChange::UserEdit { message.from_uid.clone() } else { recall.revoker }
+        };
         Some(Self { change: message.change, revoker: Recall::parse(&message.payload).map(revoker), at_ms })
     }
 

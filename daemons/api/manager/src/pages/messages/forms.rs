@@ -22,16 +22,20 @@ use crate::pages::{Pages, path};
 
 texts! {
     message_delete_button = "Delete this message…", "删除此消息…";
-    message_delete_title(seq, user, name) = "Delete message {seq} of {user} in {name}?", "删除 {user} 在 {name} 中的消息 {seq}？";
-    message_delete_help = "It is deleted from the disk and from every history, and nobody can bring it back. Devices that have it keep it, until your app removes it there.",
+    message_delete_title(seq, user, name) = "Delete message {seq} of {user} in {name}?",
+        "删除 {user} 在 {name} 中的消息 {seq}？";
+    message_delete_help = "It is deleted from the disk and from every history, and nobody can bring it back. Devices \
+        that have it keep it, until your app removes it there.",
         "消息会从磁盘和所有历史记录中删除，无法恢复。已收到的设备仍会保留，直到您的应用将其移除。";
     message_delete = "Delete message", "删除消息";
     message_deleted(user) = "The message of {user} was deleted.", "已删除 {user} 的消息。";
     message_already_deleted = "The message was gone already.", "消息此前已被删除。";
     message_not_deleted(reason) = "Nothing was deleted: {reason}", "未删除：{reason}";
     message_recall_button = "Recall…", "撤回…";
-    message_recall_title(seq, user, name) = "Recall message {seq} of {user} in {name}?", "撤回 {user} 在 {name} 中的消息 {seq}？";
-    message_recall_help = "Its text is replaced by a notice that a moderator has recalled it, in every history and in open chats. The text cannot be restored, and its author cannot edit it any more.",
+    message_recall_title(seq, user, name) = "Recall message {seq} of {user} in {name}?",
+        "撤回 {user} 在 {name} 中的消息 {seq}？";
+    message_recall_help = "Its text is replaced by a notice that a moderator has recalled it, in every history and in \
+        open chats. The text cannot be restored, and its author cannot edit it any more.",
         "在所有历史记录和打开的聊天中，其内容将被替换为管理员已撤回的提示。内容无法恢复，作者也不能再编辑。";
     message_recall = "Recall message", "撤回消息";
     message_recalled = "The message was recalled.", "消息已撤回。";
@@ -54,7 +58,8 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
     else {
         return form.redirect_back(&t.message_not_recalled(t.message_unavailable()));
     };
-    let (login_uid, channel_id) = person_parts(channel).filter(|_| kind == ChannelType::PERSON.0).unwrap_or(("", channel));
+    let (login_uid, channel_id) =
+        person_parts(channel).filter(|_| kind == ChannelType::PERSON.0).unwrap_or(("", channel));
     let request = MessageUpdate {
         login_uid: login_uid.to_owned(),
         channel_id: channel_id.to_owned(),
@@ -66,7 +71,12 @@ pub(super) async fn recall(State(pages): State<Pages>, form: PostedForm) -> Resp
         ..MessageUpdate::default()
     };
     let (seq, audit_channel) = (message.seq.to_string().into(), Channel { id: channel.to_owned(), r#type: kind });
-    let action = Action::RecallMessage { seq, sender: message.from_uid.into(), channel: audit_channel, id: id.to_owned().into() };
+    let action = Action::RecallMessage {
+        seq,
+        sender: message.from_uid.into(),
+        channel: audit_channel,
+        id: id.to_owned().into(),
+    };
     match edits::update(&*pages.node, request, None).await {
         Ok(_) => {
             edits::notify_mobile_sdks(&*pages.node, &ChannelKey::new(channel, ChannelType(kind)), "").await;
@@ -99,10 +109,12 @@ pub(super) async fn delete(State(pages): State<Pages>, form: PostedForm) -> Resp
         Ok(result) => {
             let (from, mute_url) = (form.field("from"), user_url(form.field("from")) + "?ask=mute");
             let sender = if from.is_empty() { t.message_backend().to_owned() } else { inline_name(from) };
-            let message = if result.deleted > 0 { t.message_deleted(sender) } else { t.message_already_deleted().to_owned() };
+            let message =
+                if result.deleted > 0 { t.message_deleted(sender) } else { t.message_already_deleted().to_owned() };
             // Continue with the messages around the deleted one.
             let to = format!("{}?before={}", path(&["channels", &kind.to_string(), channel]), form.field("before"));
-            let next_step = (!from.is_empty() && form.ctx.can_change(RESOURCE_USERS)).then_some((t.mute_button(), &*mute_url));
+            let next_step =
+                (!from.is_empty() && form.ctx.can_change(RESOURCE_USERS)).then_some((t.mute_button(), &*mute_url));
             form.finish_with_next_step(&to, &action, &message, next_step)
         }
         Err(err) => form.finish(&action, &t.message_not_deleted(err)),

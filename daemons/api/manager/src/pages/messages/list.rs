@@ -1,4 +1,5 @@
-//! `/web/messages`: searches messages by sender, `client_msg_no`, channel and time. The results include refused messages.
+//! `/web/messages`: searches messages by sender, `client_msg_no`, channel and time. The results include refused
+//! messages.
 
 use std::cmp::Reverse;
 
@@ -30,8 +31,10 @@ const MINUTE_MS: i64 = 60_000;
 
 texts! {
     messages_title = "Find a message", "查找消息";
-    messages_lead = "Search by sender, by the number that the app gave the message, by channel, or by time. If trace.messages is true, recently refused messages are found too.",
-        "按发送者、应用给出的消息编号、频道以及发送时间上限查找。trace.messages 为 true 时，被拒绝的消息会保留一段时间。";
+    messages_lead = "Search by sender, by the number that the app gave the message, by channel, or by time. If \
+        trace.messages is true, recently refused messages are found too.",
+        "按发送者、应用给出的消息编号、频道以及发送时间上限查找。trace.messages 为 true 时，\
+         被拒绝的消息会保留一段时间。";
     messages_found = "These messages fit", "符合条件的消息";
     messages_from_sender(name) = "Messages of {name}", "{name} 的消息";
     messages_none = "No message fits", "没有符合条件的消息";
@@ -66,7 +69,8 @@ impl Filter<'_> {
         let channel_matches = || {
             let kind = ChannelType(u8::try_from(message.channel_type).unwrap_or(0));
             let id = internal_id(kind, &message.channel_id, &message.from_uid);
-            let is_same_channel = |candidate: &pb::ChannelRef| candidate.r#type == message.channel_type && candidate.id == *id;
+            let is_same_channel =
+                |candidate: &pb::ChannelRef| candidate.r#type == message.channel_type && candidate.id == *id;
             self.kind.is_none_or(|kind| kind == message.channel_type)
                 && candidate_channels(self.channel, &message.from_uid).iter().any(is_same_channel)
         };
@@ -100,7 +104,8 @@ impl MessageRow {
     }
 
     fn from_refused(t: Lang, message: &RefusedMessage) -> Self {
-        let context = RefusalContext { sender: &message.from_uid, channel: &message.channel_id, refused_by: &message.by };
+        let context =
+            RefusalContext { sender: &message.from_uid, channel: &message.channel_id, refused_by: &message.by };
         Self {
             at_ms: time_ms(message.message_id),
             href: path(&["messages", &message.message_id.to_string()]),
@@ -146,20 +151,31 @@ pub(super) async fn show(State(pages): State<Pages>, Query(params): Query<Messag
     if end_ms.is_none() && !params.until.trim().is_empty() {
         return empty_page(t.messages_invalid_time(names::inline_name(params.until.trim())));
     }
-    let before_ms = end_ms.map_or(i64::MAX, |ms| ms.saturating_add(params.utc_offset_minutes.saturating_add(1).saturating_mul(MINUTE_MS)));
+    let before_ms = end_ms.map_or(i64::MAX, |ms| {
+        ms.saturating_add(params.utc_offset_minutes.saturating_add(1).saturating_mul(MINUTE_MS))
+    });
     let kind = params.channel().map(|channel| channel.r#type);
-    let filter =
-        Filter { from: params.from.trim(), client_msg_no: params.client_msg_no.trim(), channel: params.channel.trim(), kind, before_ms };
+    let filter = Filter {
+        from: params.from.trim(),
+        client_msg_no: params.client_msg_no.trim(),
+        channel: params.channel.trim(),
+        kind,
+        before_ms,
+    };
     let refused = pages.monitor.refused_messages().await;
     let (stored, next) = match search_stored(&pages, &filter, &params).await {
         Ok(found) => found,
-        Err(err) if result_from_error(&err) == SearchResult::NeedsChannel => return empty_page(t.message_needs_channel_lead().to_owned()),
+        Err(err) if result_from_error(&err) == SearchResult::NeedsChannel => {
+            return empty_page(t.message_needs_channel_lead().to_owned());
+        }
         Err(_) => return empty_page(t.message_unavailable().to_owned()),
     };
     let newest_ms = params.after().map_or(before_ms, |cursor| time_ms(cursor.message_id));
     let oldest_ms = next.as_ref().map_or(i64::MIN, |cursor| time_ms(cursor.message_id));
     let mut rows: Vec<MessageRow> = stored.iter().map(|message| MessageRow::from_stored(t, message)).collect();
-    let matching = refused.iter().filter(|entry| (oldest_ms..newest_ms).contains(&time_ms(entry.message_id)) && filter.matches(entry));
+    let matching = refused
+        .iter()
+        .filter(|entry| (oldest_ms..newest_ms).contains(&time_ms(entry.message_id)) && filter.matches(entry));
     rows.extend(matching.rev().take(PAGE_ROWS as usize).map(|entry| MessageRow::from_refused(t, entry)));
     rows.sort_by_key(|row| Reverse(row.at_ms));
     let heading = match (filter.is_empty(), rows.is_empty()) {
@@ -170,7 +186,18 @@ pub(super) async fn show(State(pages): State<Pages>, Query(params): Query<Messag
         _ => t.messages_from_sender(names::inline_name(filter.from)),
     };
     let older_href = next.map_or_else(String::new, |cursor| older_url(&params, &cursor));
-    ctx.render(&MessageListPage { ctx: &ctx, t, params: &params, heading, shows_recent_refusals: filter.is_empty(), rows, older_href }, &[])
+    ctx.render(
+        &MessageListPage {
+            ctx: &ctx,
+            t,
+            params: &params,
+            heading,
+            shows_recent_refusals: filter.is_empty(),
+            rows,
+            older_href,
+        },
+        &[],
+    )
 }
 
 /// Reads a page of stored messages that match, and the position of the next page.
@@ -184,7 +211,10 @@ async fn search_stored(
     match channels.as_slice() {
         [] if filter.is_empty() || !filter.channel.is_empty() => Ok((Vec::new(), None)),
         [] => search(pages, request, PAGE_ROWS as usize, deadline).await,
-        [channel] => search(pages, pb::SearchRequest { channel: Some(channel.clone()), ..request }, PAGE_ROWS as usize, deadline).await,
+        [channel] => {
+            search(pages, pb::SearchRequest { channel: Some(channel.clone()), ..request }, PAGE_ROWS as usize, deadline)
+                .await
+        }
         _ => multi_channel::search_channels(pages, &request, channels.into_iter(), deadline).await,
     }
 }
@@ -246,10 +276,16 @@ mod tests {
                 && filter("ann", "", 0).matches(&message("team", 2))
                 && !filter("ben", "", 0).matches(&message("team", 2))
         );
-        assert!(filter("", "team", 2).matches(&message("team", 2)) && !filter("", "team", 3).matches(&message("team", 2)));
+        assert!(
+            filter("", "team", 2).matches(&message("team", 2)) && !filter("", "team", 3).matches(&message("team", 2))
+        );
         let pair = internal_id(ChannelType::PERSON, "ann", "ben");
-        assert!(filter("", &pair, 1).matches(&message("ben", 1)) && filter("", "ann ben", 0).matches(&message("ben", 1)));
-        assert!(filter("", "team", 0).matches(&message("team", 2)) && !filter("", "other", 0).matches(&message("team", 2)));
+        assert!(
+            filter("", &pair, 1).matches(&message("ben", 1)) && filter("", "ann ben", 0).matches(&message("ben", 1))
+        );
+        assert!(
+            filter("", "team", 0).matches(&message("team", 2)) && !filter("", "other", 0).matches(&message("team", 2))
+        );
         let row = MessageRow::from_refused(Lang::English, &message("team", 2));
         assert_eq!(
             (row.summary.as_str(), row.href.as_str()),
@@ -261,8 +297,12 @@ mod tests {
     fn search_starts_at_its_time_and_continues_at_cursor() {
         let before_ms = parse_form_time("2026-12-21T17:28").unwrap();
         let filter = Filter { from: "ann", client_msg_no: "", channel: "", kind: None, before_ms };
-        let params =
-            MessageQuery { from: "ann".into(), until: "2026-12-21T17:28".into(), utc_offset_minutes: -60, ..MessageQuery::default() };
+        let params = MessageQuery {
+            from: "ann".into(),
+            until: "2026-12-21T17:28".into(),
+            utc_offset_minutes: -60,
+            ..MessageQuery::default()
+        };
         assert_eq!(search_request(&filter, &params).from.map(|cursor| time_ms(cursor.message_id)), Some(before_ms - 1));
         let cursor = pb::Place { message_id: 7, seq: 2, channel: None };
         let url = older_url(&params, &cursor);

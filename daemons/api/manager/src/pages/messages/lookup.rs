@@ -21,7 +21,8 @@ const CANDIDATES_MAX: u32 = 20;
 const ID_MIN: i64 = 1 << 57;
 /// Maximum number of channels that one search can check.
 const CHANNELS_MAX: u64 = 10_000;
-/// Timeout of the request for the number of channels. The first such request may be slower than this; later ones are fast.
+/// Timeout of the request for the number of channels. The first such request may be slower than this; later ones are
+/// fast.
 const CHANNEL_COUNT_TIMEOUT: Duration = Duration::from_millis(200);
 /// Minimum time for a search. Unit: ms.
 const SEARCH_MS_MIN: u128 = 100;
@@ -44,7 +45,11 @@ pub(super) struct MessageInfo {
 impl MessageInfo {
     /// Returns the URL of the channel, with this message as the newest one.
     pub(super) fn channel_url(&self) -> String {
-        format!("{}?before={}", path(&["channels", &self.channel.r#type.to_string(), &self.channel.id]), self.next_seq())
+        format!(
+            "{}?before={}",
+            path(&["channels", &self.channel.r#type.to_string(), &self.channel.id]),
+            self.next_seq()
+        )
     }
 
     /// Returns the sequence after this message.
@@ -95,7 +100,12 @@ pub(super) enum SearchResult {
 }
 
 /// Finds the message with this id or `client_msg_no`. The search stops after [`ID_SEARCH_TIMEOUT`].
-pub(super) async fn find_message(pages: &Pages, name: &str, requested_id: Option<RequestedId>, params: &MessageQuery) -> SearchResult {
+pub(super) async fn find_message(
+    pages: &Pages,
+    name: &str,
+    requested_id: Option<RequestedId>,
+    params: &MessageQuery,
+) -> SearchResult {
     let deadline = Instant::now() + ID_SEARCH_TIMEOUT;
     if !params.channel.trim().is_empty() {
         let channels = match resolve_channels(&*pages.node, params).await {
@@ -117,7 +127,10 @@ pub(super) async fn find_message(pages: &Pages, name: &str, requested_id: Option
         return SearchResult::NotFound;
     }
     let Some(requested_id) = requested_id else { return find_by_client_msg_no(pages, name, params, deadline).await };
-    let found = match (find_by_id(pages, requested_id.primary_range(), None, params.after()).await, requested_id.fallback_range()) {
+    let found = match (
+        find_by_id(pages, requested_id.primary_range(), None, params.after()).await,
+        requested_id.fallback_range(),
+    ) {
         (SearchResult::NotFound, Some(other)) => find_by_id(pages, other, None, None).await,
         (found, _) => found,
     };
@@ -146,7 +159,12 @@ async fn find_in_channel(pages: &Pages, channel: &pb::ChannelRef, name: &str, id
 }
 
 /// Searches by id in one channel, or in those after `after`, until the time is over.
-async fn find_by_id(pages: &Pages, requested_id: RequestedId, channel: Option<pb::ChannelRef>, after: Option<pb::Place>) -> SearchResult {
+async fn find_by_id(
+    pages: &Pages,
+    requested_id: RequestedId,
+    channel: Option<pb::ChannelRef>,
+    after: Option<pb::Place>,
+) -> SearchResult {
     let request = pb::SearchRequest {
         channel,
         message_id: requested_id.literal,
@@ -168,9 +186,14 @@ async fn find_by_id(pages: &Pages, requested_id: RequestedId, channel: Option<pb
     to_search_result(found, reply.next)
 }
 
-/// Searches by `client_msg_no`. If the sender is known, there is an index. Otherwise the newest messages of all channels are
-/// compared.
-async fn find_by_client_msg_no(pages: &Pages, client_msg_no: &str, params: &MessageQuery, deadline: Instant) -> SearchResult {
+/// Searches by `client_msg_no`. If the sender is known, there is an index. Otherwise the newest messages of all
+/// channels are compared.
+async fn find_by_client_msg_no(
+    pages: &Pages,
+    client_msg_no: &str,
+    params: &MessageQuery,
+    deadline: Instant,
+) -> SearchResult {
     let request = pb::SearchRequest {
         client_msg_no: client_msg_no.to_owned(),
         from_uid: params.from.trim().to_owned(),
@@ -184,8 +207,8 @@ async fn find_by_client_msg_no(pages: &Pages, client_msg_no: &str, params: &Mess
     }
 }
 
-/// Searches until `min_count` messages were found, all channels were checked, or the time is over. Also returns the position where the search can
-/// continue.
+/// Searches until `min_count` messages were found, all channels were checked, or the time is over. Also returns the
+/// position where the search can continue.
 pub(super) async fn search(
     pages: &Pages,
     mut request: pb::SearchRequest,
@@ -198,7 +221,8 @@ pub(super) async fn search(
     }
     loop {
         let remaining_ms = deadline.saturating_duration_since(Instant::now()).as_millis();
-        // Search all channels for half of the time. If there are too many, the rest of the time is for the sender's conversations.
+        // Search all channels for half of the time. If there are too many, the rest of the time is for the sender's
+        // conversations.
         let remaining_ms = if can_use_conversations { remaining_ms / 2 } else { remaining_ms }.max(SEARCH_MS_MIN);
         request.within_ms = u32::try_from(remaining_ms).unwrap_or(u32::MAX);
         let reply = match pages.monitor.search(request.clone()).await {
@@ -280,7 +304,10 @@ pub(super) mod tests {
     #[test]
     fn message_url_escapes_the_channel_id() {
         assert_eq!(message().url(), "/web/messages/7?channel=a%2Fb%3Fc%26d+%3Ci%3E&type=2");
-        assert_eq!(message().url_with("ask", "delete"), "/web/messages/7?channel=a%2Fb%3Fc%26d+%3Ci%3E&type=2&ask=delete");
+        assert_eq!(
+            message().url_with("ask", "delete"),
+            "/web/messages/7?channel=a%2Fb%3Fc%26d+%3Ci%3E&type=2&ask=delete"
+        );
     }
 
     #[test]
@@ -291,6 +318,9 @@ pub(super) mod tests {
             (SearchResult::NotFound, SearchResult::Unfinished(cursor().unwrap()))
         );
         assert_eq!(to_search_result(vec![message()], cursor()), SearchResult::Message(message()));
-        assert_eq!(to_search_result(vec![message(), message()], None), SearchResult::Ambiguous(vec![message(), message()]));
+        assert_eq!(
+            to_search_result(vec![message(), message()], None),
+            SearchResult::Ambiguous(vec![message(), message()])
+        );
     }
 }

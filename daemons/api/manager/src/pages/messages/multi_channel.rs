@@ -1,5 +1,5 @@
-//! Searches for messages in a list of channels. The list has either the channels that a typed name can mean, or a sender's conversations. The latter
-//! is used when there are too many channels to search all of them.
+//! Searches for messages in a list of channels. The list has either the channels that a typed name can mean, or a
+//! sender's conversations. The latter is used when there are too many channels to search all of them.
 
 use std::cmp::Reverse;
 
@@ -17,7 +17,8 @@ use crate::pages::Pages;
 /// Maximum number of conversations that are searched, newest first.
 const CONVERSATIONS_MAX: usize = 50;
 
-/// Searches the sender's newest conversations. The request must have a sender and no channel. Returns the same as `lookup::search`.
+/// Searches the sender's newest conversations. The request must have a sender and no channel. Returns the same as
+/// `lookup::search`.
 pub(super) async fn search_conversations(
     pages: &Pages,
     request: &pb::SearchRequest,
@@ -27,7 +28,13 @@ pub(super) async fn search_conversations(
         let _permit = pages.permits.acquire(&request.from_uid).await;
         conversations::list_newest(&*pages.node, &pages.permits, &request.from_uid).await?
     };
-    search_channels(pages, request, entries.iter().take(CONVERSATIONS_MAX).map(|entry| channel_ref(&entry.channel)), deadline).await
+    search_channels(
+        pages,
+        request,
+        entries.iter().take(CONVERSATIONS_MAX).map(|entry| channel_ref(&entry.channel)),
+        deadline,
+    )
+    .await
 }
 
 /// Returns the newest matching messages of these channels, and the position where the search can continue.
@@ -52,14 +59,16 @@ pub(super) async fn search_channels(
     Ok(paginate(found, cutoff_s, usize::try_from(request.limit).unwrap_or(usize::MAX)))
 }
 
-/// Returns the newest messages, about `limit`, and the position of the next page. `found` may be incomplete for the second `cutoff_s` and earlier. A page
-/// ends between two seconds, because within a second the messages of different channels have no order.
+/// Returns the newest messages, about `limit`, and the position of the next page. `found` may be incomplete for the
+/// second `cutoff_s` and earlier. A page ends between two seconds, because within a second the messages of different
+/// channels have no order.
 fn paginate(mut found: Vec<MessageInfo>, cutoff_s: Option<i64>, limit: usize) -> (Vec<MessageInfo>, Option<pb::Place>) {
     let second = |message: &MessageInfo| message.stored_ms.div_euclid(1000);
     found.sort_by_key(|message| Reverse((message.stored_ms, message.id)));
     let Some(cutoff_s) = cutoff_s.max(found.get(limit).map(second)) else { return (found, None) };
     let complete_count = found.iter().filter(|message| second(message) > cutoff_s).count();
-    // If no message is newer than `cutoff_s`, show those found in that second and skip the rest of it, so that paging always advances.
+    // If no message is newer than `cutoff_s`, show those found in that second and skip the rest of it, so that paging
+    // always advances.
     let end_s = if complete_count > 0 { cutoff_s + 1 } else { cutoff_s };
     found.retain(|message| second(message) >= end_s);
     // An id contains the time of its message, so a time can be expressed as a made-up id.
@@ -73,8 +82,9 @@ mod tests {
 
     #[test]
     fn a_page_ends_between_two_seconds() {
-        let messages =
-            |seconds: &[i64]| seconds.iter().map(|second| MessageInfo { stored_ms: second * 1000, ..message() }).collect::<Vec<_>>();
+        let messages = |seconds: &[i64]| {
+            seconds.iter().map(|second| MessageInfo { stored_ms: second * 1000, ..message() }).collect::<Vec<_>>()
+        };
         let base_s = 1_900_000_000;
         let paged = |seconds: &[i64], cutoff_s, limit| {
             let (found, next) = paginate(messages(seconds), cutoff_s, limit);
@@ -82,8 +92,16 @@ mod tests {
             (found.iter().map(|message| message.stored_ms / 1000 - base_s).collect::<Vec<_>>(), next)
         };
         assert_eq!(paged(&[base_s, base_s + 9], None, 2), (vec![9, 0], None));
-        assert_eq!(paged(&[base_s, base_s + 9, base_s + 5, base_s + 5], None, 2), (vec![9], Some(5)), "both of one second come next");
-        assert_eq!(paged(&[base_s, base_s + 9], Some(base_s + 3), 2), (vec![9], Some(3)), "a conversation has others in between");
+        assert_eq!(
+            paged(&[base_s, base_s + 9, base_s + 5, base_s + 5], None, 2),
+            (vec![9], Some(5)),
+            "both of one second come next"
+        );
+        assert_eq!(
+            paged(&[base_s, base_s + 9], Some(base_s + 3), 2),
+            (vec![9], Some(3)),
+            "a conversation has others in between"
+        );
         assert_eq!(paged(&[base_s, base_s, base_s], None, 2), (vec![0, 0, 0], Some(-1)), "it goes on in any case");
     }
 }

@@ -97,8 +97,13 @@ pub(super) fn trace_rows(t: Lang, entries: &[TraceEntry], sender: &str) -> Vec<T
     // One decimal is enough for the diagram.
     let percent = |us: u64| format!("{}.{}%", us * 1000 / total_us / 10, us * 1000 / total_us % 10);
     let row = |entry: &TraceEntry| {
-        let earlier =
-            |step: &Step| entries.iter().filter(|other| other.step == *step && other.at_us <= entry.at_us).map(|other| other.at_us).max();
+        let earlier = |step: &Step| {
+            entries
+                .iter()
+                .filter(|other| other.step == *step && other.at_us <= entry.at_us)
+                .map(|other| other.at_us)
+                .max()
+        };
         let from_us = previous_steps(entry.step).iter().find_map(earlier).unwrap_or(entry.at_us);
         let class = match entry.step {
             _ if refusal(entry).is_some() => "bad",
@@ -106,7 +111,11 @@ pub(super) fn trace_rows(t: Lang, entries: &[TraceEntry], sender: &str) -> Vec<T
             _ => "",
         };
         TraceRow {
-            process: if entry.step == Step::Received { t.trace_devices().to_owned() } else { entry.process.to_string() },
+            process: if entry.step == Step::Received {
+                t.trace_devices().to_owned()
+            } else {
+                entry.process.to_string()
+            },
             description: describe_step(t, entry, sender),
             duration: if from_us == entry.at_us { String::new() } else { format_latency(t, entry.at_us - from_us) },
             x: percent((from_us - start_us).min(total_us * 99 / 100)),
@@ -214,6 +223,9 @@ pub(super) mod tests {
         let entries = [entry("worker.push@0", Step::Sent, 7, 1)];
         let rows = trace_rows(Lang::English, &entries, "ann");
         assert_eq!((&*rows[0].x, &*rows[0].width, &*rows[0].duration), ("0.0%", "0.0%", ""));
-        assert_eq!([0, 99_999, 250_000, 1_200_000].map(|us| format_latency(Lang::English, us)), ["0.0 ms", "99.9 ms", "250 ms", "1.20 s"]);
+        assert_eq!(
+            [0, 99_999, 250_000, 1_200_000].map(|us| format_latency(Lang::English, us)),
+            ["0.0 ms", "99.9 ms", "250 ms", "1.20 s"]
+        );
     }
 }

@@ -20,20 +20,29 @@ texts! {
     operator_removed(name) = "{name} was removed.", "已移除 {name}。";
     password_changed = "Your password was changed.", "您的密码已更改。";
     password_wrong = "Nothing was changed: this is not your password.", "未更改：当前密码不正确。";
-    password_throttled(time) = "Nothing was changed: too many attempts. Try again in {time}.", "未更改：尝试次数过多，请在 {time}后重试。";
-    password_weak = "Nothing was changed: a password has 8 to 1,000 characters.", "未更改：密码须为 8 至 1,000 个字符。";
-    name_invalid = "Nothing was changed: a name has letters, digits, and . _ - @, 50 characters at most.", "未更改：用户名只能包含字母、数字和 . _ - @，最多 50 个字符。";
+    password_throttled(time) = "Nothing was changed: too many attempts. Try again in {time}.",
+        "未更改：尝试次数过多，请在 {time}后重试。";
+    password_weak = "Nothing was changed: a password has 8 to 1,000 characters.",
+        "未更改：密码须为 8 至 1,000 个字符。";
+    name_invalid = "Nothing was changed: a name has letters, digits, and . _ - @, 50 characters at most.",
+        "未更改：用户名只能包含字母、数字和 . _ - @，最多 50 个字符。";
     name_taken(name) = "Nothing was changed: there is a {name} already.", "未更改：{name} 已存在。";
-    operator_missing(name) = "Nothing was changed: {name} is defined in the configuration, or no longer exists.", "未更改：{name} 不是在此处创建的，或已被移除。";
-    operator_last_admin = "Nothing was changed: this is the last operator who may manage operators.", "未更改：没有其他人可以管理操作员。";
+    operator_missing(name) = "Nothing was changed: {name} is defined in the configuration, or no longer exists.",
+        "未更改：{name} 不是在此处创建的，或已被移除。";
+    operator_last_admin = "Nothing was changed: this is the last operator who may manage operators.",
+        "未更改：没有其他人可以管理操作员。";
     operators_limit = "Nothing was changed: there are 200 operators already.", "未更改：已有 200 名操作员。";
-    operators_failed = "Nothing was changed: the list of operators cannot be read or written. The log of the api says why.", "未更改：无法读取或写入操作员列表，原因见 api 日志。";
+    operators_failed =
+        "Nothing was changed: the list of operators cannot be read or written. The log of the api says why.",
+        "未更改：无法读取或写入操作员列表，原因见 api 日志。";
 }
 
 /// Reads the selected rights from a form.
 fn rights_from_form(form: &PostedForm) -> Rights {
-    let areas: Vec<&str> =
-        [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS].into_iter().filter(|area| form.field(area) == "on").collect();
+    let areas: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS]
+        .into_iter()
+        .filter(|area| form.field(area) == "on")
+        .collect();
     Rights::with_write_access(&areas, form.field("texts") == "on")
 }
 
@@ -57,16 +66,23 @@ async fn run_blocking(
     change: impl FnOnce(&Authenticator) -> Result<(), OperatorError> + Send + 'static,
 ) -> Result<(), OperatorError> {
     let sign_in = std::sync::Arc::clone(&pages.sign_in);
-    tokio::task::spawn_blocking(move || change(&sign_in)).await.unwrap_or_else(|err| Err(std::io::Error::other(err).into()))
+    tokio::task::spawn_blocking(move || change(&sign_in))
+        .await
+        .unwrap_or_else(|err| Err(std::io::Error::other(err).into()))
 }
 
 /// Redirects back to the dialog, with all fields filled in except the password.
 fn reopen_dialog(form: &PostedForm, dialog: &str, message: &str) -> Response {
-    let checked: Vec<&str> =
-        [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS, "texts"].into_iter().filter(|area| form.field(area) == "on").collect();
+    let checked: Vec<&str> = [RESOURCE_NODE, RESOURCE_USERS, RESOURCE_OPERATORS, "texts"]
+        .into_iter()
+        .filter(|area| form.field(area) == "on")
+        .collect();
     let start = format!("{PAGE_PATH}?");
     let mut query = form_urlencoded::Serializer::for_suffix(start.clone(), start.len());
-    query.append_pair("ask", dialog).append_pair("name", form.field("name").trim()).append_pair("may", &checked.join(" "));
+    query
+        .append_pair("ask", dialog)
+        .append_pair("name", form.field("name").trim())
+        .append_pair("may", &checked.join(" "));
     form.ctx.redirect_with_flash(&query.finish(), message)
 }
 
@@ -153,7 +169,8 @@ pub(super) async fn change_password(State(pages): State<Pages>, form: PostedForm
     let login = operator.name.to_string();
     let result = run_blocking(&pages, move |sign_in| sign_in.set_password(&login, &new_password)).await;
     let is_changed = result.is_ok();
-    let message = result.map_or_else(|err| describe_error(t, &operator.name, &err), |()| t.password_changed().to_owned());
+    let message =
+        result.map_or_else(|err| describe_error(t, &operator.name, &err), |()| t.password_changed().to_owned());
     let mut response = form.finish_at(PAGE_PATH, &Action::SetOwnPassword {}, &message);
     if is_changed {
         add_cookie(&mut response, &new_session_cookie(&form.ctx.request, &pages.sign_in, &operator));

@@ -14,7 +14,8 @@ texts! {
     see_backup = "Make one", "如何备份";
 }
 
-/// Returns an issue for the operator if the last backup is old, or if a production node has no backup. Test nodes do not need one.
+/// Returns an issue for the operator if the last backup is old, or if a production node has no backup. Test nodes do
+/// not need one.
 pub(super) fn backup_issue(t: Lang, sample: &Sample) -> Option<Issue> {
     let backup_ms = sample.backup_ms.filter(|_| sample.is_used)?;
     let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(backup_ms);
@@ -30,7 +31,8 @@ pub(super) fn backup_issue(t: Lang, sample: &Sample) -> Option<Issue> {
     })
 }
 
-/// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if [`backup_issue`] already reports it.
+/// Returns the line about the last backup for the bottom of the page. `None` if its time is unknown, or if
+/// [`backup_issue`] already reports it.
 pub(super) fn backup_note(t: Lang, sample: &Sample) -> Option<String> {
     let backup_ms = sample.backup_ms.filter(|_| backup_issue(t, sample).is_none())?;
     Some(describe_last_backup(t, backup_ms, sample.now_ms))

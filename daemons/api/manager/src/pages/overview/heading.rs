@@ -1,4 +1,5 @@
-//! The sentence at the top of the overview: whether clients are affected by a problem. It is derived from the state of the processes. Does no I/O.
+//! The sentence at the top of the overview: whether clients are affected by a problem. It is derived from the state of
+//! the processes. Does no I/O.
 
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::supervisor::v1::Snapshot;
@@ -34,7 +35,12 @@ pub(super) struct LastHour<'a> {
 }
 
 /// Creates the heading.
-pub(super) fn build_heading(t: Lang, status: Option<&Snapshot>, last_hour: &LastHour<'_>, nodes: Option<&NodesReply>) -> Heading {
+pub(super) fn build_heading(
+    t: Lang,
+    status: Option<&Snapshot>,
+    last_hour: &LastHour<'_>,
+    nodes: Option<&NodesReply>,
+) -> Heading {
     let plain = |title: &str, text: &str| Heading { title: title.into(), text: text.into(), ..Heading::default() };
     let Some(status) = status else { return plain(t.status_unknown(), t.status_unknown_text()) };
     if status.overall == "stopping" {
@@ -47,8 +53,15 @@ pub(super) fn build_heading(t: Lang, status: Option<&Snapshot>, last_hour: &Last
     if !status.admitted {
         return plain(t.node_is_starting(), t.starting_text());
     }
-    if let Some(problem) = nodes.and_then(|nodes| node_problems::list_problems(t, nodes).into_iter().find(|problem| problem.is_urgent)) {
-        return Heading { title: problem.title, text: problem.text, cause_href: Some(path(&["cluster"])), is_first_use: false };
+    if let Some(problem) =
+        nodes.and_then(|nodes| node_problems::list_problems(t, nodes).into_iter().find(|problem| problem.is_urgent))
+    {
+        return Heading {
+            title: problem.title,
+            text: problem.text,
+            cause_href: Some(path(&["cluster"])),
+            is_first_use: false,
+        };
     }
     if last_hour.is_unused {
         return Heading { is_first_use: true, ..plain(t.no_clients_yet(), t.no_clients_yet_text()) };
@@ -86,10 +99,22 @@ mod tests {
     fn snapshot(changes: &[(&str, State, &str)]) -> Snapshot {
         let names = ["cluster@0", "gateway@0", "worker.push@0", "plugin-host@0"];
         let instance = |name: &&str| {
-            let (_, state, reason) = changes.iter().find(|(changed, ..)| changed == name).unwrap_or(&("", State::Ready, ""));
-            InstanceStatus { name: (*name).into(), state: (*state).into(), why: (*reason).into(), wanted: true, ..Default::default() }
+            let (_, state, reason) =
+                changes.iter().find(|(changed, ..)| changed == name).unwrap_or(&("", State::Ready, ""));
+            InstanceStatus {
+                name: (*name).into(),
+                state: (*state).into(),
+                why: (*reason).into(),
+                wanted: true,
+                ..Default::default()
+            }
         };
-        Snapshot { overall: "ready".into(), admitted: true, instances: names.iter().map(instance).collect(), ..Default::default() }
+        Snapshot {
+            overall: "ready".into(),
+            admitted: true,
+            instances: names.iter().map(instance).collect(),
+            ..Default::default()
+        }
     }
 
     fn title(status: &Snapshot) -> String {
@@ -100,10 +125,14 @@ mod tests {
     fn healthy_heading_summarizes_the_last_hour() {
         let heading_for = |last_hour: &LastHour<'_>| build_heading(EN, Some(&snapshot(&[])), last_hour, None);
         let healthy = heading_for(&LastHour::default());
-        assert_eq!((healthy.title.as_str(), healthy.cause_href), ("All clients are served: all 4 processes are ready", None));
+        assert_eq!(
+            (healthy.title.as_str(), healthy.cause_href),
+            ("All clients are served: all 4 processes are ready", None)
+        );
         let once = heading_for(&LastHour { restarts: vec!["api@0"], ..LastHour::default() });
         assert_eq!(once.text, "api@0 was restarted in the last hour, and no client noticed.");
-        let dropped = heading_for(&LastHour { restarts: vec!["gateway@0"], dropped_conns: 1200, ..LastHour::default() });
+        let dropped =
+            heading_for(&LastHour { restarts: vec!["gateway@0"], dropped_conns: 1200, ..LastHour::default() });
         assert!(dropped.title.ends_with("running again") && dropped.text.contains("1,200 connections"), "{dropped:?}");
         let late = heading_for(&LastHour { restarts: vec!["cluster@0"], timed_out_sends: 3, ..LastHour::default() });
         assert!(late.text.starts_with("3 messages"), "{late:?}");
@@ -120,12 +149,23 @@ mod tests {
     #[test]
     fn heading_names_the_failure_with_most_impact() {
         let dependency_down = "what it needs is away: worker.push@0 is backoff";
-        let push = snapshot(&[("worker.push@0", State::Backoff, "signal 9"), ("plugin-host@0", State::Degraded, dependency_down)]);
+        let push = snapshot(&[
+            ("worker.push@0", State::Backoff, "signal 9"),
+            ("plugin-host@0", State::Degraded, dependency_down),
+        ]);
         assert_eq!(title(&push), "Delivery is slow: worker.push@0 does not run");
         let both = snapshot(&[("worker.push@0", State::Backoff, "signal 9"), ("gateway@0", State::Failed, "exit 78")]);
         assert_eq!(title(&both), "Clients are not connected: gateway@0 does not run");
-        let full = build_heading(EN, Some(&snapshot(&[("cluster@0", State::Degraded, "the disk is full")])), &LastHour::default(), None);
-        assert_eq!((full.title.as_str(), full.text.as_str()), ("Messages are refused: cluster@0 works in part only", "the disk is full"));
+        let full = build_heading(
+            EN,
+            Some(&snapshot(&[("cluster@0", State::Degraded, "the disk is full")])),
+            &LastHour::default(),
+            None,
+        );
+        assert_eq!(
+            (full.title.as_str(), full.text.as_str()),
+            ("Messages are refused: cluster@0 works in part only", "the disk is full")
+        );
         assert_eq!(full.cause_href.as_deref(), Some("/web/processes/cluster%400"));
         assert!(build_heading(EN, None, &LastHour::default(), None).title.contains("supervisor does not answer"));
     }
@@ -134,13 +174,18 @@ mod tests {
     fn local_failure_outranks_unreachable_node() {
         use wk_proto::cluster::v1::{NodeState, Trouble, TroubleKind};
         let node_down = Trouble { node: 3, kind: TroubleKind::Away.into(), text: "is away".into() };
-        let three_nodes = NodesReply { node: 1, home: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
+        let three_nodes =
+            NodesReply { node: 1, home: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
         let with_node_down = NodesReply { troubles: vec![node_down], ..three_nodes.clone() };
         let heading_for = |status: &Snapshot, nodes| build_heading(EN, Some(status), &LastHour::default(), Some(nodes));
         assert_eq!(heading_for(&snapshot(&[]), &three_nodes).title, "All clients are served by 3 nodes");
         let degraded = heading_for(&snapshot(&[]), &with_node_down);
         assert_eq!((degraded.title.as_str(), degraded.cause_href.as_deref()), ("Node 3 is away", Some("/web/cluster")));
-        assert!(heading_for(&snapshot(&[("gateway@0", State::Failed, "exit 78")]), &with_node_down).title.contains("gateway@0"));
+        assert!(
+            heading_for(&snapshot(&[("gateway@0", State::Failed, "exit 78")]), &with_node_down)
+                .title
+                .contains("gateway@0")
+        );
         let last_hour = LastHour { restarts: vec!["gateway@0"; 7], impact_unknown: true, ..LastHour::default() };
         let text = build_heading(EN, Some(&snapshot(&[])), &last_hour, Some(&three_nodes)).text;
         assert!(text.contains("7 restarts") && text.contains("not known"), "{text}");
@@ -148,8 +193,10 @@ mod tests {
 
     #[test]
     fn startup_is_no_problem_until_it_fails() {
-        let mut starting =
-            snapshot(&[("gateway@0", State::Waiting, "waits for cluster@0"), ("cluster@0", State::Starting, "no answer yet")]);
+        let mut starting = snapshot(&[
+            ("gateway@0", State::Waiting, "waits for cluster@0"),
+            ("cluster@0", State::Starting, "no answer yet"),
+        ]);
         starting.admitted = false;
         assert_eq!(title(&starting), "The node is starting");
         starting.instances[0].crash_loop = true;

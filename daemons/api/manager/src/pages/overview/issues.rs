@@ -36,8 +36,8 @@ pub struct Issue {
 }
 
 impl Issue {
-    /// Returns whether the text may be sent in an alert. Configuration errors may not, because they quote lines of the file, which can contain
-    /// secrets.
+    /// Returns whether the text may be sent in an alert. Configuration errors may not, because they quote lines of the
+    /// file, which can contain secrets.
     pub(crate) fn is_safe_to_send(&self) -> bool {
         self.key != "configuration"
     }
@@ -92,8 +92,9 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
         }
     }
     issues.extend(sample.hook_failures.iter().map(|entry| hook_issue(t, *entry)));
-    let failing_plugin =
-        |FailingPlugin { name, error }: &FailingPlugin| extension_issue(t, "plugin", name, t.plugin_fails(name), t.translate(error));
+    let failing_plugin = |FailingPlugin { name, error }: &FailingPlugin| {
+        extension_issue(t, "plugin", name, t.plugin_fails(name), t.translate(error))
+    };
     issues.extend(sample.plugins.iter().map(failing_plugin));
     issues.sort_by_key(|issue| !issue.is_urgent);
     issues
@@ -101,11 +102,15 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
 
 fn process_issue(t: Lang, instance: &InstanceStatus, timeline: Option<&Timeline>, now_ms: i64) -> Option<Issue> {
     let (key, href) = (process_key(&instance.name), path(&["processes", &instance.name]));
-    let issue = |is_urgent, title, text: String| Some(Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_why() });
+    let issue = |is_urgent, title, text: String| {
+        Some(Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_why() })
+    };
     let ready = instance.state() == State::Ready;
     if instance.crash_loop {
         let title = match timeline.and_then(Timeline::crash_streak) {
-            Some((since_ms, count)) if count > 1 => t.crashed_times(&instance.name, count, t.duration((now_ms - since_ms).unsigned_abs())),
+            Some((since_ms, count)) if count > 1 => {
+                t.crashed_times(&instance.name, count, t.duration((now_ms - since_ms).unsigned_abs()))
+            }
             _ if root_cause::is_crash_looping(instance) => t.is_crash_looping(&instance.name),
             _ => t.has_crashed_often(&instance.name),
         };
@@ -157,7 +162,15 @@ fn disk_issue(t: Lang, sample: &Sample) -> Option<Issue> {
 }
 
 fn settings_issue(t: Lang, key: &str, is_urgent: bool, title: String, text: String) -> Issue {
-    Issue { key: key.to_owned(), node: 0, is_urgent, title, text, href: path(&["settings"]), link_text: t.see_settings() }
+    Issue {
+        key: key.to_owned(),
+        node: 0,
+        is_urgent,
+        title,
+        text,
+        href: path(&["settings"]),
+        link_text: t.see_settings(),
+    }
 }
 
 /// Creates an issue that links to the page of a webhook or plugin.
@@ -184,7 +197,9 @@ fn hook_issue(t: Lang, failure: HookFailure) -> Issue {
 /// Returns an issue if a restart would give processes a new program or configuration.
 pub(super) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Option<Issue> {
     let is_pending = |kind: &str| {
-        status.is_some_and(|snapshot| snapshot.instances.iter().any(|instance| instance.pending_restart.iter().any(|entry| entry == kind)))
+        status.is_some_and(|snapshot| {
+            snapshot.instances.iter().any(|instance| instance.pending_restart.iter().any(|entry| entry == kind))
+        })
     };
     let issue = |title: &str, text: &str, link_text| Issue {
         key: "news".into(),
@@ -223,8 +238,14 @@ mod tests {
             WebhookBacklog { name: "main".into(), lag_s: 7_200, dead_letters: 0 },
             WebhookBacklog { name: "new".into(), lag_s: 59, dead_letters: 0 },
         ];
-        let found = collect_issues(EN, Some(&status), &Sample { webhooks, free_bytes: Some(1 << 40), ..Sample::default() }, None);
-        let titles: Vec<_> = found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.href.as_str())).collect();
+        let found = collect_issues(
+            EN,
+            Some(&status),
+            &Sample { webhooks, free_bytes: Some(1 << 40), ..Sample::default() },
+            None,
+        );
+        let titles: Vec<_> =
+            found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.href.as_str())).collect();
         let push = "/web/processes/worker.push%400";
         assert_eq!(
             titles,
@@ -240,29 +261,47 @@ mod tests {
     fn recovered_crash_loop_is_not_urgent() {
         let issue_after = |up_ms| {
             let gateway = InstanceStatus { crash_loop: true, up_ms, ..instance("gateway@0", State::Ready, "") };
-            let found = collect_issues(EN, Some(&Snapshot { instances: vec![gateway], ..Default::default() }), &Sample::default(), None);
+            let found = collect_issues(
+                EN,
+                Some(&Snapshot { instances: vec![gateway], ..Default::default() }),
+                &Sample::default(),
+                None,
+            );
             (found[0].is_urgent, found[0].title.clone(), found[0].text.clone())
         };
         assert_eq!(issue_after(2_000).1, "gateway@0 keeps crashing");
-        assert_eq!(issue_after(22_000), (false, "gateway@0 has crashed several times".into(), "It works again.".into()));
+        assert_eq!(
+            issue_after(22_000),
+            (false, "gateway@0 has crashed several times".into(), "It works again.".into())
+        );
     }
 
     #[test]
     fn unresponsive_hook_is_an_issue() {
         let hook_failures = vec![HookFailure::HookDown { refuses: false }, HookFailure::DatasourceBadResponse];
         let found = collect_issues(EN, None, &Sample { hook_failures, ..Sample::default() }, None);
-        let summary: Vec<_> = found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.text.as_str())).collect();
-        assert_eq!(summary[0], (true, "Your hook before sending does not answer", "For now, messages are sent without a check."));
-        assert!(!summary[1].0 && summary[1].1.contains("cannot be read") && found[1].href == "/web/extensions", "{summary:?}");
+        let summary: Vec<_> =
+            found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.text.as_str())).collect();
+        assert_eq!(
+            summary[0],
+            (true, "Your hook before sending does not answer", "For now, messages are sent without a check.")
+        );
+        assert!(
+            !summary[1].0 && summary[1].1.contains("cannot be read") && found[1].href == "/web/extensions",
+            "{summary:?}"
+        );
     }
 
     #[test]
     fn healthy_node_has_no_issues_until_disk_fills() {
         let status = Snapshot { instances: vec![instance("api@0", State::Ready, "")], ..Default::default() };
         assert!(
-            collect_issues(EN, Some(&status), &Sample::default(), None).is_empty() && pending_restart_issue(EN, Some(&status)).is_none()
+            collect_issues(EN, Some(&status), &Sample::default(), None).is_empty()
+                && pending_restart_issue(EN, Some(&status)).is_none()
         );
-        let disk_issues = |free_bytes, full_in_ms| collect_issues(EN, None, &Sample { free_bytes, full_in_ms, ..Sample::default() }, None);
+        let disk_issues = |free_bytes, full_in_ms| {
+            collect_issues(EN, None, &Sample { free_bytes, full_in_ms, ..Sample::default() }, None)
+        };
         assert!(disk_issues(Some(1 << 29), None)[0].is_urgent && !disk_issues(Some(3 << 30), None)[0].is_urgent);
         assert_eq!(disk_issues(Some(1 << 40), Some(5 * 86_400_000))[0].title, "The disk is full in 5 d");
         assert!(disk_issues(Some(1 << 40), Some(50 * 86_400_000)).is_empty());

@@ -1,7 +1,7 @@
 //! State of the node for the overview, read once for all viewers.
 //!
-//! The state of the processes is read at most every other second. Everything else belongs to a [`Sample`] and changes every ten seconds, so parts of
-//! the page that have not changed need not be sent again.
+//! The state of the processes is read at most every other second. Everything else belongs to a [`Sample`] and changes
+//! every ten seconds, so parts of the page that have not changed need not be sent again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,17 +29,18 @@ use crate::pages::lang::Lang;
 use crate::pages::root_cause::is_working;
 use crate::pages::timeline::{Outage, Timeline, build_timelines};
 
-/// Maximum age of the cached process state when the browser polls for updates. A whole page always gets the current state, because the operator may
-/// just have changed it.
+/// Maximum age of the cached process state when the browser polls for updates. A whole page always gets the current
+/// state, because the operator may just have changed it.
 const STATUS_TTL: Duration = Duration::from_millis(1500);
-/// Maximum age of the cached process state while all processes are ready and none was replaced. A state change is noticed at once in the node table,
-/// so only the numbers can be outdated.
+/// Maximum age of the cached process state while all processes are ready and none was replaced. A state change is
+/// noticed at once in the node table, so only the numbers can be outdated.
 const STATUS_TTL_STABLE: Duration = Duration::from_millis(5500);
 /// Time after a restart until the counters include its effect on clients: senders get a timeout after 5 s. Unit: ms.
 const IMPACT_DELAY_MS: i64 = 5_000;
 /// Timeout for plugins and the cluster daemon. The page works without their answers.
 const OPTIONAL_CALL_TIMEOUT: Duration = Duration::from_millis(300);
-/// The disk forecast needs hourly values that span at least this many hours: a whole day, of which one value may be missing.
+/// The disk forecast needs hourly values that span at least this many hours: a whole day, of which one value may be
+/// missing.
 const FORECAST_HOURS_MIN: f32 = 22.0;
 /// Events are kept for the time span of the longest chart. Unit: ms.
 const EVENT_RETENTION_MS: i64 = 7 * 86_400_000;
@@ -81,7 +82,8 @@ pub struct Sample {
     pub(crate) now_ms: i64,
     /// When the metrics were read. `None`: not recently, or a gateway did not answer. Unit: ms since 1970.
     pub(super) metrics_read_ms: Option<i64>,
-    /// State of the processes when the sample was taken. The chart uses this instead of the latest state, so that it changes less often.
+    /// State of the processes when the sample was taken. The chart uses this instead of the latest state, so that it
+    /// changes less often.
     pub(super) status: Option<Arc<Snapshot>>,
     pub events: Arc<Vec<Event>>,
     /// Timelines of the processes, made from the events.
@@ -92,7 +94,8 @@ pub struct Sample {
     pub(super) timed_out_sends: u64,
     /// No client has ever connected or sent anything.
     pub(super) is_unused: bool,
-    /// When this node began to count the effect on its clients. Before that, another node served. `None`: it has always counted. Unit: ms since 1970.
+    /// When this node began to count the effect on its clients. Before that, another node served. `None`: it has always
+    /// counted. Unit: ms since 1970.
     pub(super) counted_since_ms: Option<i64>,
     /// A client has connected or sent something at some time.
     pub(super) is_used: bool,
@@ -121,19 +124,27 @@ impl Sample {
     #[cfg(test)]
     pub(crate) fn with_failures(self, now_ms: i64, webhook: &str, lag_s: i64, plugin: &str, error: &str) -> Self {
         let webhooks = vec![WebhookBacklog { name: webhook.to_owned(), lag_s, dead_letters: 0 }];
-        Self { now_ms, webhooks, plugins: vec![FailingPlugin { name: plugin.to_owned(), error: error.to_owned() }], ..self }
+        Self {
+            now_ms,
+            webhooks,
+            plugins: vec![FailingPlugin { name: plugin.to_owned(), error: error.to_owned() }],
+            ..self
+        }
     }
 
     /// Returns whether the metrics are recent enough to include the effect of this outage on clients.
     pub(super) fn includes_impact(&self, outage: &Outage) -> bool {
         let Some(end_ms) = outage.to_ms else { return false };
         // An outage with an end in the future is from before the clock was set back.
-        end_ms > self.now_ms + 60_000 || self.metrics_read_ms.is_some_and(|metrics_read_ms| metrics_read_ms >= end_ms + IMPACT_DELAY_MS)
+        end_ms > self.now_ms + 60_000
+            || self.metrics_read_ms.is_some_and(|metrics_read_ms| metrics_read_ms >= end_ms + IMPACT_DELAY_MS)
     }
 
     /// Returns whether no process has ended or come back since this data was read.
     fn is_current(&self, current: Option<&Snapshot>) -> bool {
-        let (Some(sampled), Some(current)) = (&self.status, current) else { return self.status.is_none() && current.is_none() };
+        let (Some(sampled), Some(current)) = (&self.status, current) else {
+            return self.status.is_none() && current.is_none();
+        };
         let incarnation = |instance: &InstanceStatus| (instance.generation, is_working(instance.state()));
         let same = |(instance, other): (&InstanceStatus, &InstanceStatus)| {
             instance.name == other.name && incarnation(instance) == incarnation(other)
@@ -157,19 +168,23 @@ pub struct NodeSnapshot {
 }
 
 impl NodeSnapshot {
-    /// Returns whether nothing has changed: there is no operation, and every process is ready and of the same generation.
+    /// Returns whether nothing has changed: there is no operation, and every process is ready and of the same
+    /// generation.
     fn is_stable(&self, table: &Table) -> bool {
         let Some(status) = &self.status else { return false };
         let is_same = |row: &Row| {
-            let cached =
-                status.instances.iter().find(|instance| instance.generation == row.generation && instance.name == row.name.to_string());
+            let cached = status
+                .instances
+                .iter()
+                .find(|instance| instance.generation == row.generation && instance.name == row.name.to_string());
             row.state == State::Ready && cached.is_some_and(|instance| instance.state() == State::Ready)
         };
         status.ops.is_empty() && table.instances().count() == status.instances.len() && table.instances().all(is_same)
     }
 }
 
-/// Cached explanation of a process's state: name of the process, time of the [`NodeSnapshot`] that it belongs to, and the answer.
+/// Cached explanation of a process's state: name of the process, time of the [`NodeSnapshot`] that it belongs to, and
+/// the answer.
 type CachedExplanation = (String, Option<Instant>, Arc<WhyReply>);
 
 /// A rendered part of the page: language and span, the sample that it shows, and the HTML.
@@ -200,7 +215,8 @@ impl StateCache {
         let sample_ms = i64::try_from(HISTORY_INTERVAL.as_millis()).unwrap_or(i64::MAX);
         let (now_ms, node_table) = (unix_ms().div_euclid(sample_ms) * sample_ms, pages.node_table.get());
         // A new sample begins when new metrics arrive. If none arrive, it begins a little later.
-        let is_due = pages.history.last_sample_ms() != cached.newest_row_ms || (now_ms - cached.sample.now_ms).abs() > sample_ms;
+        let is_due =
+            pages.history.last_sample_ms() != cached.newest_row_ms || (now_ms - cached.sample.now_ms).abs() > sample_ms;
         let max_age = if force_refresh {
             Duration::ZERO
         } else if !is_due && cached.is_stable(&node_table) {
@@ -212,9 +228,11 @@ impl StateCache {
             return cached.clone();
         }
         let fetched_at = Instant::now();
-        let (status, nodes) =
-            join(call_with_timeout(supervisor.status(StatusRequest::default())), timeout(OPTIONAL_CALL_TIMEOUT, pages.monitor.nodes()))
-                .await;
+        let (status, nodes) = join(
+            call_with_timeout(supervisor.status(StatusRequest::default())),
+            timeout(OPTIONAL_CALL_TIMEOUT, pages.monitor.nodes()),
+        )
+        .await;
         if let Ok(Ok(nodes)) = nodes {
             cached.nodes = Some(Arc::new(nodes));
         }
@@ -225,7 +243,8 @@ impl StateCache {
         if is_due || !cached.sample.is_current(cached.status.as_deref()) {
             let last_event_ms = cached.sample.events.last().map_or(0, |event| event.wall_ms);
             let (events, plugins, backup_ms) =
-                join3(fetch_events(supervisor, now_ms, last_event_ms), failing_plugins(pages), last_backup_ms(pages)).await;
+                join3(fetch_events(supervisor, now_ms, last_event_ms), failing_plugins(pages), last_backup_ms(pages))
+                    .await;
             let mut all_events = Arc::clone(&cached.sample.events);
             merge_events(Arc::make_mut(&mut all_events), events, now_ms - EVENT_RETENTION_MS);
             let timelines = build_timelines(&all_events);
@@ -237,7 +256,11 @@ impl StateCache {
                 timelines,
                 plugins,
                 backup_ms,
-                counted_since_ms: cached.nodes.as_ref().filter(|nodes| nodes.nodes.len() > 1).map(|_| pages.history.started_ms()),
+                counted_since_ms: cached
+                    .nodes
+                    .as_ref()
+                    .filter(|nodes| nodes.nodes.len() > 1)
+                    .map(|_| pages.history.started_ms()),
                 ..local_sample(pages, now_ms, cached.sample.is_used)
             });
         }
@@ -245,8 +268,8 @@ impl StateCache {
         cached.clone()
     }
 
-    /// Returns the supervisor's explanation of a process's state. Uses the cached one if it belongs to the snapshot taken at `fetched_at`, and otherwise
-    /// awaits `fetch`.
+    /// Returns the supervisor's explanation of a process's state. Uses the cached one if it belongs to the snapshot
+    /// taken at `fetched_at`, and otherwise awaits `fetch`.
     pub(crate) async fn explanations(
         &self,
         name: &str,
@@ -270,15 +293,23 @@ impl StateCache {
     }
 
     /// Renders a part that depends only on the sample, once for all readers.
-    pub(super) fn rendered(&self, key: (Lang, Span), sample: &Arc<Sample>, render: impl FnOnce() -> askama::Result<String>) -> Arc<str> {
+    pub(super) fn rendered(
+        &self,
+        key: (Lang, Span),
+        sample: &Arc<Sample>,
+        render: impl FnOnce() -> askama::Result<String>,
+    ) -> Arc<str> {
         let mut rendered = self.rendered.lock();
-        if let Some((.., part)) =
-            rendered.iter().find(|(cached_key, cached_sample, _)| *cached_key == key && Arc::ptr_eq(cached_sample, sample))
+        if let Some((.., part)) = rendered
+            .iter()
+            .find(|(cached_key, cached_sample, _)| *cached_key == key && Arc::ptr_eq(cached_sample, sample))
         {
             return Arc::clone(part);
         }
-        let part: Arc<str> =
-            render().inspect_err(|err| tracing::error!(%err, "a part of the overview could not be drawn")).unwrap_or_default().into();
+        let part: Arc<str> = render()
+            .inspect_err(|err| tracing::error!(%err, "a part of the overview could not be drawn"))
+            .unwrap_or_default()
+            .into();
         rendered.retain(|(cached_key, ..)| *cached_key != key);
         rendered.push((key, Arc::clone(sample), Arc::clone(&part)));
         part
@@ -287,7 +318,8 @@ impl StateCache {
 
 /// Reads the events since `last_event_ms`, the time of the last known event.
 async fn fetch_events(mut supervisor: Supervisor, now_ms: i64, last_event_ms: i64) -> Vec<Event> {
-    // Request a little more than is missing, because clocks are read at different moments. Sequence numbers show which events are known.
+    // Request a little more than is missing, because clocks are read at different moments. Sequence numbers show which
+    // events are known.
     let since_ms = (now_ms - last_event_ms + 30_000).clamp(0, EVENT_RETENTION_MS).unsigned_abs();
     let read = async {
         let mut stream = supervisor.events(EventsRequest { since_ms, ..EventsRequest::default() }).await?.into_inner();
@@ -315,9 +347,18 @@ fn merge_events(stored: &mut Vec<Event>, events: Vec<Event>, oldest_ms: i64) {
 /// Returns the plugins that fail.
 async fn failing_plugins(pages: &Pages) -> Vec<FailingPlugin> {
     let call = pages.plugins.call(|mut host| async move { host.list(plugin::ListRequest::default()).await });
-    let found = timeout(OPTIONAL_CALL_TIMEOUT, call).await.ok().and_then(Result::ok).map_or_else(Vec::new, |reply| reply.plugins);
+    let found = timeout(OPTIONAL_CALL_TIMEOUT, call)
+        .await
+        .ok()
+        .and_then(Result::ok)
+        .map_or_else(Vec::new, |reply| reply.plugins);
     let failing = found.into_iter().filter(|entry| entry.status() == plugin::Status::Error);
-    failing.map(|entry| FailingPlugin { name: if entry.no.is_empty() { entry.name } else { entry.no }, error: entry.last_error }).collect()
+    failing
+        .map(|entry| FailingPlugin {
+            name: if entry.no.is_empty() { entry.name } else { entry.no },
+            error: entry.last_error,
+        })
+        .collect()
 }
 
 /// Returns the time of the last backup.
@@ -333,7 +374,9 @@ fn local_sample(pages: &Pages, now_ms: i64, was_used: bool) -> Sample {
     let latest = history.latest(now_ms);
     let is_used = was_used || {
         let week = history.window(now_ms, EVENT_RETENTION_MS, 168);
-        [Series::Clients, Series::Accepted, Series::Stored].into_iter().any(|series| hour.sum(series) + week.sum(series) > 0.0)
+        [Series::Clients, Series::Accepted, Series::Stored]
+            .into_iter()
+            .any(|series| hour.sum(series) + week.sum(series) > 0.0)
     };
     Sample {
         now_ms,
@@ -369,8 +412,9 @@ fn hook_failures(pages: &Pages) -> Vec<HookFailure> {
     hook.into_iter().chain(datasource).collect()
 }
 
-/// Returns how long the free disk space will last if it shrinks as it did between the first and the last value. Needs the values of a whole day,
-/// because other programs write and delete at certain times of the day. `free`: one value for each hour.
+/// Returns how long the free disk space will last if it shrinks as it did between the first and the last value. Needs
+/// the values of a whole day, because other programs write and delete at certain times of the day. `free`: one value
+/// for each hour.
 fn time_until_full(free: &[f32], step_ms: u64) -> Option<u64> {
     let mut last_seq = free.iter().enumerate().filter(|(_, free)| !free.is_nan());
     let ((first_index, first_free), (last_index, last_free)) = (last_seq.next()?, last_seq.next_back()?);
@@ -421,7 +465,12 @@ mod tests {
             let instance = Instance { name: "api@0".into(), generation, state: state.into(), ..Instance::default() };
             Table::from(Told { epoch: 3, instances: vec![instance], ..Told::default() })
         };
-        let instance = InstanceStatus { name: "api@0".into(), generation: 2, state: State::Ready.into(), ..InstanceStatus::default() };
+        let instance = InstanceStatus {
+            name: "api@0".into(),
+            generation: 2,
+            state: State::Ready.into(),
+            ..InstanceStatus::default()
+        };
         let snapshot = NodeSnapshot {
             status: Some(Arc::new(Snapshot { instances: vec![instance], ..Snapshot::default() })),
             ..NodeSnapshot::default()
@@ -429,10 +478,14 @@ mod tests {
         assert!(snapshot.is_stable(&table(2, State::Ready)));
         let sample = Sample { status: snapshot.status.clone(), ..Sample::default() };
         let status_with = |generation, state: State| {
-            let instance = InstanceStatus { name: "api@0".into(), generation, state: state.into(), ..InstanceStatus::default() };
+            let instance =
+                InstanceStatus { name: "api@0".into(), generation, state: state.into(), ..InstanceStatus::default() };
             Snapshot { instances: vec![instance], ..Snapshot::default() }
         };
-        assert!(sample.is_current(Some(&status_with(2, State::Degraded))) && !sample.is_current(Some(&status_with(2, State::Draining))));
+        assert!(
+            sample.is_current(Some(&status_with(2, State::Degraded)))
+                && !sample.is_current(Some(&status_with(2, State::Draining)))
+        );
         assert!(!sample.is_current(Some(&status_with(3, State::Ready))) && !sample.is_current(None));
         assert!(
             !snapshot.is_stable(&table(3, State::Ready))
@@ -456,7 +509,11 @@ mod tests {
 
     #[test]
     fn parses_webhook_backlog_from_metrics() {
-        let metrics = "# HELP x\nwk_api_webhook_lag_seconds{endpoint=\"main\"} 70\nwk_api_webhook_dead{endpoint=\"main\"} 2\nother 5\n";
-        assert_eq!(parse_webhook_metrics(metrics), [WebhookBacklog { name: "main".into(), lag_s: 70, dead_letters: 2 }]);
+        let metrics = "# HELP x\nwk_api_webhook_lag_seconds{endpoint=\"main\"} 70\n\
+            wk_api_webhook_dead{endpoint=\"main\"} 2\nother 5\n";
+        assert_eq!(
+            parse_webhook_metrics(metrics),
+            [WebhookBacklog { name: "main".into(), lag_s: 70, dead_letters: 2 }]
+        );
     }
 }

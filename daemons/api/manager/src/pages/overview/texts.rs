@@ -3,24 +3,38 @@
 use crate::pages::lang::texts;
 
 texts! {
-    all_healthy(count) = "All clients are served: all {count} processes are ready", "客户端不受影响：全部 {count} 个进程已就绪";
+    all_healthy(count) = "All clients are served: all {count} processes are ready",
+        "客户端不受影响：全部 {count} 个进程已就绪";
     all_healthy_cluster(count) = "All clients are served by {count} nodes", "客户端不受影响：{count} 个节点正常服务";
-    restarted_impact_unknown(count) = "There were {count} restarts in the last hour. Whether clients noticed is not known: another node served.", "过去一小时重启 {count} 次。当时由其他节点服务，是否影响客户端未知。";
+    restarted_impact_unknown(count) =
+        "There were {count} restarts in the last hour. Whether clients noticed is not known: another node served.",
+        "过去一小时重启 {count} 次。当时由其他节点服务，是否影响客户端未知。";
     never_restarted = "None was restarted in the last hour.", "过去一小时没有重启。";
-    restarted_once(name) = "{name} was restarted in the last hour, and no client noticed.", "{name} 在过去一小时重启过，客户端无感知。";
-    restarted_often(count) = "There were {count} restarts in the last hour, and no client noticed.", "过去一小时重启 {count} 次，客户端无感知。";
+    restarted_once(name) = "{name} was restarted in the last hour, and no client noticed.",
+        "{name} 在过去一小时重启过，客户端无感知。";
+    restarted_often(count) = "There were {count} restarts in the last hour, and no client noticed.",
+        "过去一小时重启 {count} 次，客户端无感知。";
     running_again = "Everything is running again", "全部进程已恢复运行";
-    clients_dropped(count) = "This node closed {count} connections in the last hour. Their clients connect again by themselves.", "过去一小时本节点断开了 {count} 个连接，客户端会自动重连。";
-    impact_pending(name) = "{name} has just come back: counting what clients noticed …", "{name} 刚刚恢复：正在统计对客户端的影响……";
-    sends_timed_out(count) = "{count} messages got no answer in time in the last hour. Their senders were told to send them again.", "过去一小时有 {count} 条消息未及时得到应答，已提示发送者重发。";
+    clients_dropped(count) =
+        "This node closed {count} connections in the last hour. Their clients connect again by themselves.",
+        "过去一小时本节点断开了 {count} 个连接，客户端会自动重连。";
+    impact_pending(name) = "{name} has just come back: counting what clients noticed …",
+        "{name} 刚刚恢复：正在统计对客户端的影响……";
+    sends_timed_out(count) =
+        "{count} messages got no answer in time in the last hour. Their senders were told to send them again.",
+        "过去一小时有 {count} 条消息未及时得到应答，已提示发送者重发。";
     node_is_starting = "The node is starting", "节点正在启动";
     node_is_stopping = "The node is stopping", "节点正在停止";
     starting_text = "Clients are let in as soon as all processes are ready.", "全部进程就绪后即可接入客户端。";
-    stopping_text = "What was accepted is finished first. Clients connect again when the node is back.", "先完成已接收的工作。节点恢复后客户端会重新连接。";
-    no_clients_yet = "The node is ready. There is nothing to see yet: nobody has connected.", "节点已就绪。还没有客户端连接，暂无可看的内容。";
+    stopping_text = "What was accepted is finished first. Clients connect again when the node is back.",
+        "先完成已接收的工作。节点恢复后客户端会重新连接。";
+    no_clients_yet = "The node is ready. There is nothing to see yet: nobody has connected.",
+        "节点已就绪。还没有客户端连接，暂无可看的内容。";
     no_clients_yet_text = "Begin with these steps:", "从这里开始：";
-    status_unknown = "Nobody knows whether all is well: the supervisor does not answer", "无法确认状态：supervisor 没有响应";
-    status_unknown_text = "Clients stay connected meanwhile. On this machine, wkctl status says more.", "客户端保持连接。可在本机运行 wkctl status 了解详情。";
+    status_unknown = "Nobody knows whether all is well: the supervisor does not answer",
+        "无法确认状态：supervisor 没有响应";
+    status_unknown_text = "Clients stay connected meanwhile. On this machine, wkctl status says more.",
+        "客户端保持连接。可在本机运行 wkctl status 了解详情。";
     is_crash_looping(name) = "{name} keeps crashing", "{name} 反复崩溃";
     has_crashed_often(name) = "{name} has crashed several times", "{name} 已多次崩溃";
     crash_loop_ended = "It works again.", "已恢复运行。";
@@ -31,51 +45,68 @@ texts! {
     effect_and_cause(effect, cause) = "{effect}: {cause}", "{effect}：{cause}";
 
     effect_cluster = "Messages wait", "消息在等待";
-    effect_cluster_text = "Clients stay connected. What they send is stored and answered when it is back; after 5 s they are told to send again.", "客户端保持连接。恢复后消息会被存储并应答；超过 5 秒则提示重发。";
+    effect_cluster_text = "Clients stay connected. What they send is stored and answered when it is back; after 5 s \
+        they are told to send again.", "客户端保持连接。恢复后消息会被存储并应答；超过 5 秒则提示重发。";
     effect_refusing = "Messages are refused", "消息被拒绝";
     effect_gateway = "Clients are not connected", "客户端无法连接";
-    effect_gateway_text = "They try again by themselves. Messages to them are stored meanwhile.", "客户端会自动重试，期间发给他们的消息会被存储。";
+    effect_gateway_text = "They try again by themselves. Messages to them are stored meanwhile.",
+        "客户端会自动重试，期间发给他们的消息会被存储。";
     effect_user = "Logins and messages wait", "登录和消息在等待";
-    effect_user_text = "Clients stay connected. Logins and new messages wait until it is back.", "客户端保持连接。登录和发送需等待其恢复。";
+    effect_user_text = "Clients stay connected. Logins and new messages wait until it is back.",
+        "客户端保持连接。登录和发送需等待其恢复。";
     effect_channel = "Messages wait", "消息在等待";
-    effect_channel_text = "Clients stay connected. What they send is stored and answered when it is back.", "客户端保持连接。恢复后消息会被存储并应答。";
+    effect_channel_text = "Clients stay connected. What they send is stored and answered when it is back.",
+        "客户端保持连接。恢复后消息会被存储并应答。";
     effect_push = "Delivery is slow", "投递变慢";
-    effect_push_text = "Clients stay connected and messages are stored. They reach devices when it is back.", "客户端保持连接，消息已存储，恢复后送达设备。";
+    effect_push_text = "Clients stay connected and messages are stored. They reach devices when it is back.",
+        "客户端保持连接，消息已存储，恢复后送达设备。";
     effect_api = "Your backend waits", "业务后端在等待";
-    effect_api_text = "Clients are not touched. Requests to the HTTP API wait or are refused.", "客户端不受影响。对 HTTP API 的请求会等待或被拒绝。";
+    effect_api_text = "Clients are not touched. Requests to the HTTP API wait or are refused.",
+        "客户端不受影响。对 HTTP API 的请求会等待或被拒绝。";
     effect_plugins = "Plugins do not answer", "插件没有响应";
-    effect_plugins_text = "Clients stay connected, and messages are sent and delivered.", "客户端保持连接，消息照常发送和投递。";
+    effect_plugins_text = "Clients stay connected, and messages are sent and delivered.",
+        "客户端保持连接，消息照常发送和投递。";
 
     issues_heading = "Needs you", "需要处理";
     issue_urgent = "now", "立即";
     issue_soon = "soon", "尽快";
     see_why = "See why", "查看原因";
-    crashed_times(name, count, time) = "{name} has crashed {count} times in {time}", "{name} 在 {time}内崩溃 {count} 次";
+    crashed_times(name, count, time) = "{name} has crashed {count} times in {time}",
+        "{name} 在 {time}内崩溃 {count} 次";
     is_held(name) = "{name} is held", "{name} 已保持";
     is_held_text = "Nothing starts it until you release it.", "在您放开之前不会启动。";
     near_file_limit(name) = "{name} runs out of open files", "{name} 的打开文件数即将用尽";
-    near_file_limit_text(used, max) = "It has {used} of {max}. Beyond that it takes no further connections: raise LimitNOFILE.", "已用 {used}，上限 {max}。超出后无法接受新连接：请提高 LimitNOFILE。";
+    near_file_limit_text(used, max) =
+        "It has {used} of {max}. Beyond that it takes no further connections: raise LimitNOFILE.",
+        "已用 {used}，上限 {max}。超出后无法接受新连接：请提高 LimitNOFILE。";
     config_refused = "The configuration file is refused", "配置文件被拒绝";
     see_settings = "See settings", "查看设置";
     settings_pending = "Changed settings wait for a restart of the supervisor", "已更改的设置等待 supervisor 重启";
     open_logins = "Anybody can sign in as anybody", "任何人都能以任何身份登录";
-    open_logins_text = "tokenAuthOn is off although mode is release: clients need no token.", "mode 为 release，但 tokenAuthOn 已关闭：客户端无需令牌。";
+    open_logins_text = "tokenAuthOn is off although mode is release: clients need no token.",
+        "mode 为 release，但 tokenAuthOn 已关闭：客户端无需令牌。";
     disk_almost_full = "The disk is almost full", "磁盘即将写满";
-    disk_left(free) = "{free} are free. When nothing is left, messages are refused.", "剩余 {free}。写满后消息会被拒绝。";
+    disk_left(free) = "{free} are free. When nothing is left, messages are refused.",
+        "剩余 {free}。写满后消息会被拒绝。";
     disk_full_in(time) = "The disk is full in {time}", "磁盘将在 {time}后写满";
     see_channels = "See channels", "查看频道";
     webhook_lagging(name, time) = "Webhook {name}: events have waited for {time}", "Webhook {name}：事件已等待 {time}";
-    webhook_lagging_text = "Your backend does not take them. They are kept, nothing is lost.", "业务后端未接收。事件已保存，没有丢失。";
-    has_dead_letters(name, count) = "Webhook {name}: your backend never took {count} events", "Webhook {name}：业务后端始终未接收 {count} 个事件";
-    has_dead_letters_text = "They are kept. Send them again when the backend is mended.", "事件已保存。后端修复后可重新发送。";
+    webhook_lagging_text = "Your backend does not take them. They are kept, nothing is lost.",
+        "业务后端未接收。事件已保存，没有丢失。";
+    has_dead_letters(name, count) = "Webhook {name}: your backend never took {count} events",
+        "Webhook {name}：业务后端始终未接收 {count} 个事件";
+    has_dead_letters_text = "They are kept. Send them again when the backend is mended.",
+        "事件已保存。后端修复后可重新发送。";
     hook_effect_allow = "For now, messages are sent without a check.", "目前消息不经检查直接发送。";
     hook_effect_refuse = "For now, messages are refused.", "目前消息会被拒绝。";
     hook_bad_response = "The answers of your hook before sending cannot be read", "无法理解发送前钩子的应答";
-    datasource_down_text = "For now, the node uses the channel data that it has stored.", "目前沿用节点已知的频道数据。";
+    datasource_down_text = "For now, the node uses the channel data that it has stored.",
+        "目前沿用节点已知的频道数据。";
     datasource_bad_response = "What your backend says of channels cannot be read", "无法理解后端关于频道的应答";
     plugin_fails(name) = "Plugin {name} fails", "插件 {name} 出错";
     new_version = "A new version is installed and not running yet.", "已安装新版本，尚未运行。";
-    new_version_text = "It can replace the old one while your clients stay connected.", "可在客户端保持连接的情况下替换旧版本。";
+    new_version_text = "It can replace the old one while your clients stay connected.",
+        "可在客户端保持连接的情况下替换旧版本。";
     new_settings = "Changed settings are not in use yet.", "更改的设置尚未生效。";
     new_settings_text = "A few processes read them when they are replaced.", "部分进程在替换后才会读取。";
     plan_upgrade = "Plan the upgrade", "规划升级";
@@ -85,14 +116,16 @@ texts! {
     the_last_6_hours = "The last 6 hours", "过去 6 小时";
     the_last_week = "The last 7 days", "过去 7 天";
     time_span = "Time span", "时间范围";
-    chart_legend = "A gap in a bar is a restart. The line above it shows what clients noticed.", "横条中的缺口是一次重启，上方的线显示客户端是否受影响。";
+    chart_legend = "A gap in a bar is a restart. The line above it shows what clients noticed.",
+        "横条中的缺口是一次重启，上方的线显示客户端是否受影响。";
     clients_connected = "Clients connected", "已连接客户端";
     dropped_by_server(count) = "{count} dropped by us", "由服务端断开 {count}";
     dropped_pending = "counting how many were dropped …", "正在统计断开数……";
     sends_per_second = "Sends/s", "发送/秒";
     crash_loop_tag = "loop", "循环";
     more_processes(count) = "{count} more", "另有 {count} 个";
-    clients_chart(count) = "{count} clients connected now; their number over time, above the life of every process", "当前 {count} 个客户端在线；其数量随时间的变化，以及每个进程的运行情况";
+    clients_chart(count) = "{count} clients connected now; their number over time, above the life of every process",
+        "当前 {count} 个客户端在线；其数量随时间的变化，以及每个进程的运行情况";
 
     time_to_sendack = "Time to SENDACK, p99", "SENDACK 耗时 p99";
     median_time(time) = "median {time}", "半数不超过 {time}";
@@ -103,7 +136,8 @@ texts! {
     cpu_usage(percent) = "{percent} % of a core", "CPU {percent} %（单核）";
     disk = "On disk", "磁盘占用";
     free_space(free) = "{free} free", "剩余 {free}";
-    free_and_used(free, percent, size) = "{free} free, {percent} % of {size} used", "剩余 {free}，{size} 已用 {percent} %";
+    free_and_used(free, percent, size) = "{free} free, {percent} % of {size} used",
+        "剩余 {free}，{size} 已用 {percent} %";
     free_and_full_in(free, time) = "{free}; full in {time} at this rate", "{free}；按此速度 {time}后写满";
     label_with_node(name, node) = "{name}, node {node}", "{name}（节点 {node}）";
     node_load = "Load", "负载";

@@ -1,4 +1,5 @@
-//! Content of the overview: a chart with the processes, tiles, and recent events. Does no I/O; the history is read from memory.
+//! Content of the overview: a chart with the processes, tiles, and recent events. Does no I/O; the history is read from
+//! memory.
 
 use std::collections::BTreeMap;
 
@@ -67,11 +68,13 @@ pub(super) struct Lane {
 impl Chart {
     pub(super) fn new(t: Lang, span: Span, history: &History, sample: &Sample) -> Self {
         let (to_ms, timelines) = (sample.now_ms, &sample.timelines);
-        let axis = Axis::from_first_value(span, to_ms, history.window(to_ms, span.duration_ms(), u32::MAX).data_age_ms());
+        let axis =
+            Axis::from_first_value(span, to_ms, history.window(to_ms, span.duration_ms(), u32::MAX).data_age_ms());
         let window = history.window(to_ms, axis.duration_ms(), POINTS);
-        let (latest, is_pending) = (history.latest(to_ms).unwrap_or_default(), LastHour::from_sample(sample).just_restarted.is_some());
-        let [clients, sends] =
-            [(Series::ClusterClients, Series::Clients), (Series::ClusterSends, Series::Sends)].map(|pair| cluster_or_local(&latest, pair));
+        let (latest, is_pending) =
+            (history.latest(to_ms).unwrap_or_default(), LastHour::from_sample(sample).just_restarted.is_some());
+        let [clients, sends] = [(Series::ClusterClients, Series::Clients), (Series::ClusterSends, Series::Sends)]
+            .map(|pair| cluster_or_local(&latest, pair));
         let instances = sample.status.as_ref().map_or(&[][..], |status| &status.instances);
         let format_count = |value| format_or_dash(value, |count| t.count(count));
         let lanes: Vec<Lane> = instances
@@ -98,9 +101,11 @@ impl Chart {
                 }
             })
             .collect();
-        let last_crash = timelines.iter().flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name, outage)));
         let last_crash =
-            last_crash.filter(|(_, outage)| outage.is_crash() && outage.from_ms > axis.from_ms).max_by_key(|(_, outage)| outage.from_ms);
+            timelines.iter().flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name, outage)));
+        let last_crash = last_crash
+            .filter(|(_, outage)| outage.is_crash() && outage.from_ms > axis.from_ms)
+            .max_by_key(|(_, outage)| outage.from_ms);
         Self {
             axis,
             title: match span {
@@ -120,7 +125,8 @@ impl Chart {
             hidden_lanes: instances.len() - lanes.len(),
             bottom_px: CLIENTS_PX + SENDS_PX + lanes.len() * LANE_PX + 2,
             lanes,
-            last_crash: last_crash.map(|(name, outage)| (outage.from_ms, format!("{name} {}", describe_outage(t, outage)))),
+            last_crash: last_crash
+                .map(|(name, outage)| (outage.from_ms, format!("{name} {}", describe_outage(t, outage)))),
         }
     }
 }
@@ -147,7 +153,8 @@ pub(super) struct Tile {
 pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &Sample, node: u16) -> Vec<Tile> {
     let window = history.window(sample.now_ms, axis.duration_ms(), TILE_POINTS);
     let latest = history.latest(sample.now_ms).unwrap_or_default();
-    let format_ms = |seconds: f32| if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) };
+    let format_ms =
+        |seconds: f32| if seconds.is_nan() { "–".to_owned() } else { format!("{:.1} ms", seconds * 1000.0) };
     let format_count = |value| format_or_dash(value, |count| t.count(count));
     let format_bytes = |value| format_or_dash(value, |bytes| t.bytes(bytes));
     let memory: Vec<f32> = window.values.iter().map(|values| values.total(Series::Memory)).collect();
@@ -167,7 +174,10 @@ pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &Sample, no
         Tile {
             name: node_label(t.time_to_sendack()),
             value: format_ms(latest.get(Series::AckP99)),
-            caption: caption(!latest.get(Series::AckMedian).is_nan(), t.median_time(format_ms(latest.get(Series::AckMedian)))),
+            caption: caption(
+                !latest.get(Series::AckMedian).is_nan(),
+                t.median_time(format_ms(latest.get(Series::AckMedian))),
+            ),
             line: ChartLine::auto_scaled(&window.series(Series::AckP99), format_ms),
         },
         Tile {
@@ -198,8 +208,8 @@ pub(super) fn tiles(t: Lang, axis: &Axis, history: &History, sample: &Sample, no
     ]
 }
 
-/// Describes the disk like `df`: `191 GB free, 24 % of 252 GB used`. Space reserved for root counts neither as free nor as used. `disk`: used bytes,
-/// and the size of the disk.
+/// Describes the disk like `df`: `191 GB free, 24 % of 252 GB used`. Space reserved for root counts neither as free nor
+/// as used. `disk`: used bytes, and the size of the disk.
 fn describe_disk(t: Lang, free: u64, disk: Option<(u64, u64)>) -> String {
     match disk.filter(|(used, _)| used + free > 0) {
         Some((used, size)) => t.free_and_used(t.bytes(free), (used * 100).div_ceil(used + free), t.bytes(size)),
@@ -219,10 +229,9 @@ pub(super) struct EventRow {
 
 /// Returns the commands to the supervisor and the crashes, the latest first.
 pub(super) fn recent_events(t: Lang, sample: &Sample) -> Vec<EventRow> {
-    let crashes = sample
-        .timelines
-        .iter()
-        .flat_map(|(name, timeline)| timeline.outages.iter().filter(|outage| outage.is_crash()).map(move |outage| (name, outage)));
+    let crashes = sample.timelines.iter().flat_map(|(name, timeline)| {
+        timeline.outages.iter().filter(|outage| outage.is_crash()).map(move |outage| (name, outage))
+    });
     let crash = |(name, outage): (&String, &Outage)| EventRow {
         at_ms: outage.from_ms,
         process: name.clone(),
@@ -243,7 +252,9 @@ fn command_rows(t: Lang, events: &[Event]) -> Vec<EventRow> {
         let operation = event.text.strip_prefix("operation ").and_then(|rest| rest.split_once(": "));
         let (op_id, text) = operation.unwrap_or(("", &event.text));
         let end = text.split_once(" ended with ").and_then(|(_, end)| end.split_once(": "));
-        if let (Some((code, result)), Some(command)) = (end, running.remove(op_id).and_then(|index| rows.get_mut(index))) {
+        if let (Some((code, result)), Some(command)) =
+            (end, running.remove(op_id).and_then(|index| rows.get_mut(index)))
+        {
             command.text = exit_reasons::append_result(t, &command.text, code, result);
             continue;
         }
@@ -283,14 +294,17 @@ impl<'a> LastHour<'a> {
     pub(super) fn from_sample(sample: &'a Sample) -> Self {
         let since_ms = sample.now_ms - Span::Hour.duration_ms();
         // A worker that was removed by scaling never comes back.
-        let still_exists =
-            |name: &str| sample.status.as_ref().is_none_or(|status| status.instances.iter().any(|instance| instance.name == name));
+        let still_exists = |name: &str| {
+            sample.status.as_ref().is_none_or(|status| status.instances.iter().any(|instance| instance.name == name))
+        };
         let timelines = sample.timelines.iter().filter(|(name, _)| still_exists(name));
-        let outages = timelines.flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name.as_str(), outage)));
+        let outages =
+            timelines.flat_map(|(name, timeline)| timeline.outages.iter().map(move |outage| (name.as_str(), outage)));
         let outages: Vec<_> = outages.filter(|(_, outage)| outage.from_ms > since_ms).collect();
         let is_pending = outages.iter().find(|(_, outage)| !sample.includes_impact(outage)).map(|(name, _)| *name);
         let restarts = outages.iter().map(|(name, _)| *name).collect();
-        let impact_unknown = sample.counted_since_ms.is_some_and(|since_ms| outages.iter().any(|(_, outage)| outage.from_ms < since_ms));
+        let impact_unknown =
+            sample.counted_since_ms.is_some_and(|since_ms| outages.iter().any(|(_, outage)| outage.from_ms < since_ms));
         Self {
             restarts,
             dropped_conns: sample.dropped_conns,
@@ -316,7 +330,10 @@ impl FirstSteps {
     pub(super) fn new(config: &Config, status: Option<&Snapshot>, host: Option<&str>) -> Self {
         let address = |label: &str| {
             let instances = status.into_iter().flat_map(|status| &status.addresses);
-            instances.filter_map(|address| address.split_once(' ')).find(|(name, _)| *name == label).map(|(_, address)| address.to_owned())
+            instances
+                .filter_map(|address| address.split_once(' '))
+                .find(|(name, _)| *name == label)
+                .map(|(_, address)| address.to_owned())
         };
         let demo = config.demo.as_ref().zip(host).map(|(demo, host)| {
             let name = host.rsplit_once(':').map_or(host, |(name, port)| if port.ends_with(']') { host } else { name });
@@ -347,11 +364,15 @@ mod tests {
             event(3, "", "operation 3: scale ended with 0: worker.push has 2 slots"),
             event(4, "", "operation 4: restart ended with 8: api@0 is not ready"),
         ];
-        let rows: Vec<_> = command_rows(Lang::English, &events).into_iter().map(|row| (row.at_ms, row.text, row.actor)).collect();
+        let rows: Vec<_> =
+            command_rows(Lang::English, &events).into_iter().map(|row| (row.at_ms, row.text, row.actor)).collect();
         let row = |at_ms, text: &str, actor: &str| (at_ms, text.to_owned(), actor.to_owned());
         assert_eq!(
             rows,
-            [row(1, "scale worker.push=2: worker.push has 2 slots", "uid 0, wkctl"), row(2, "restart api: 8, api@0 is not ready", "ann")]
+            [
+                row(1, "scale worker.push=2: worker.push has 2 slots", "uid 0, wkctl"),
+                row(2, "restart api: 8, api@0 is not ready", "ann")
+            ]
         );
         let texts: Vec<_> = command_rows(Lang::Chinese, &events).into_iter().map(|row| row.text).collect();
         assert_eq!(texts, ["调整数量 worker.push=2：已完成", "重启 api：8, api@0 is not ready"]);
@@ -361,7 +382,10 @@ mod tests {
     fn describes_free_space_and_disk_size() {
         let free = |disk| describe_disk(Lang::English, 192 << 30, disk);
         assert_eq!(free(Some((48 << 30, 252 << 30))), "192 GB free, 20 % of 252 GB used", "12 GB are reserved");
-        assert_eq!((free(None), free(Some((1, 252 << 30)))), ("192 GB free".into(), "192 GB free, 1 % of 252 GB used".into()));
+        assert_eq!(
+            (free(None), free(Some((1, 252 << 30)))),
+            ("192 GB free".into(), "192 GB free, 1 % of 252 GB used".into())
+        );
     }
 
     #[test]
@@ -376,13 +400,23 @@ mod tests {
                 ..Sample::default()
             }
         };
-        let is_pending = |to_ms, metrics_read_ms| LastHour::from_sample(&sample(to_ms, metrics_read_ms)).just_restarted.is_some();
-        assert!(is_pending(Some(100_000), Some(100_000)) && is_pending(Some(100_000), None) && is_pending(None, Some(110_000)));
+        let is_pending =
+            |to_ms, metrics_read_ms| LastHour::from_sample(&sample(to_ms, metrics_read_ms)).just_restarted.is_some();
+        assert!(
+            is_pending(Some(100_000), Some(100_000))
+                && is_pending(Some(100_000), None)
+                && is_pending(None, Some(110_000))
+        );
         assert!(!is_pending(Some(100_000), Some(110_000)));
         assert!(!is_pending(Some(9_000_000), Some(110_000)), "the clock was set back");
-        let impact_unknown =
-            |since_ms| LastHour::from_sample(&Sample { counted_since_ms: since_ms, ..sample(Some(100_000), Some(110_000)) }).impact_unknown;
-        assert!(!impact_unknown(None) && !impact_unknown(Some(98_000)) && impact_unknown(Some(105_000)), "another node served until then");
+        let impact_unknown = |since_ms| {
+            LastHour::from_sample(&Sample { counted_since_ms: since_ms, ..sample(Some(100_000), Some(110_000)) })
+                .impact_unknown
+        };
+        assert!(
+            !impact_unknown(None) && !impact_unknown(Some(98_000)) && impact_unknown(Some(105_000)),
+            "another node served until then"
+        );
     }
 
     #[test]
@@ -394,9 +428,12 @@ mod tests {
             needs_proxy_header: false,
         };
         let config = Config { demo: Some(demo), ..Config::default() };
-        for (host, address) in
-            [("im.example:5300", "im.example"), ("im.example", "im.example"), ("[::1]:5300", "[::1]"), ("[::1]", "[::1]")]
-        {
+        for (host, address) in [
+            ("im.example:5300", "im.example"),
+            ("im.example", "im.example"),
+            ("[::1]:5300", "[::1]"),
+            ("[::1]", "[::1]"),
+        ] {
             let first_steps = FirstSteps::new(&config, None, Some(host));
             assert_eq!(first_steps.demo, Some(format!("http://{address}:5172/chatdemo/")), "{host}");
         }

@@ -51,17 +51,25 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
     match ctx.query_param("ask").as_str() {
         "restart" => {
             let Ok(instance) = name.parse::<InstanceName>() else { return Dialog::Closed };
-            if instance.daemon == Daemon::Gateway && keeps_connections(supervisor, "restart", vec![name.clone()]).await {
+            if instance.daemon == Daemon::Gateway && keeps_connections(supervisor, "restart", vec![name.clone()]).await
+            {
                 return Dialog::Restart { impact: t.impact_gateway_reexec().to_owned(), name };
             }
-            let clients = if instance.daemon == Daemon::Gateway { super::read_client_counters(pages, status).await.online } else { 0 };
+            let clients = if instance.daemon == Daemon::Gateway {
+                super::read_client_counters(pages, status).await.online
+            } else {
+                0
+            };
             Dialog::Restart { impact: restart_impact(t, instance.daemon, status, clients), name }
         }
         "kill" if super::can_kill(pages, &name) => Dialog::Kill { name },
         "scale" => {
             let slots = |pool: &Pool| {
                 let daemon = Daemon::Worker(*pool).name();
-                let current = status.instances.iter().filter(|entry| entry.wanted && entry.name.split('@').next() == Some(daemon));
+                let current = status
+                    .instances
+                    .iter()
+                    .filter(|entry| entry.wanted && entry.name.split('@').next() == Some(daemon));
                 (daemon, u32::try_from(current.count()).unwrap_or(1))
             };
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -75,7 +83,8 @@ pub(super) async fn from_query(pages: &Pages, ctx: &PageContext, status: &Snapsh
 async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status: &Snapshot) -> UpgradePlan {
     let stays_connected = keeps_connections(supervisor.clone(), "roll", outdated_processes(status, true)).await;
     let gateway_clients = !stays_connected && outdated_processes(status, true).iter().any(|name| is_gateway(name));
-    let gateway_clients = if gateway_clients { Some(t.count(super::read_client_counters(pages, status).await.online)) } else { None };
+    let gateway_clients =
+        if gateway_clients { Some(t.count(super::read_client_counters(pages, status).await.online)) } else { None };
     let names = outdated_processes(status, stays_connected);
     if names.is_empty() {
         return UpgradePlan { gateway_clients, ..UpgradePlan::default() };
@@ -87,7 +96,11 @@ async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status
     };
     let refusal = if plan.code == 0 { String::new() } else { plan.message };
     let format_us = |us: Option<u64>| us.map_or_else(String::new, |us| t.duration(us / 1000));
-    let steps = plan.steps.into_iter().map(|step| (format_us(step.at_us), step.action.trim_start_matches("replace ").to_owned())).collect();
+    let steps = plan
+        .steps
+        .into_iter()
+        .map(|step| (format_us(step.at_us), step.action.trim_start_matches("replace ").to_owned()))
+        .collect();
     UpgradePlan { steps, duration: format_us(plan.total_us), refusal, gateway_clients }
 }
 
@@ -100,7 +113,8 @@ pub(super) async fn keeps_connections(mut supervisor: Supervisor, kind: &str, na
 
 /// Returns the processes with an outdated program or configuration. Includes gateways only with `include_gateway`.
 pub(super) fn outdated_processes(status: &Snapshot, include_gateway: bool) -> Vec<String> {
-    let outdated = status.instances.iter().filter(|entry| entry.wanted && !entry.held && !entry.pending_restart.is_empty());
+    let outdated =
+        status.instances.iter().filter(|entry| entry.wanted && !entry.held && !entry.pending_restart.is_empty());
     outdated.map(|entry| entry.name.clone()).filter(|name| include_gateway || !is_gateway(name)).collect()
 }
 
@@ -138,7 +152,8 @@ mod tests {
             pending_restart: pending.iter().map(ToString::to_string).collect(),
             ..InstanceStatus::default()
         };
-        let instances = vec![entry("gateway@0", &["binary"]), entry("api@0", &["configuration"]), entry("cluster@0", &[])];
+        let instances =
+            vec![entry("gateway@0", &["binary"]), entry("api@0", &["configuration"]), entry("cluster@0", &[])];
         let status = Snapshot { instances, ..Snapshot::default() };
         assert_eq!(outdated_processes(&status, false), ["api@0"]);
         assert_eq!(outdated_processes(&status, true), ["gateway@0", "api@0"]);
@@ -149,7 +164,10 @@ mod tests {
         let row = TimingRow { name: "worker.push@0".into(), own_us: 340_000, ..TimingRow::default() };
         let status = Snapshot { timing: Some(Timing { rows: vec![row], ..Timing::default() }), ..Snapshot::default() };
         let t = Lang::English;
-        assert!(restart_impact(t, Daemon::Worker(Pool::Push), &status, 0).contains("wait for about 0.34 s. Clients stay connected"));
+        assert!(
+            restart_impact(t, Daemon::Worker(Pool::Push), &status, 0)
+                .contains("wait for about 0.34 s. Clients stay connected")
+        );
         assert!(restart_impact(t, Daemon::Gateway, &status, 12_480).starts_with("12,480 clients are disconnected"));
     }
 }

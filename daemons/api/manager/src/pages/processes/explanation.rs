@@ -49,17 +49,25 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
         State::Down | State::Exited | State::Done | State::Unspecified => (Severity::Info, t.is_stopped().to_owned()),
     };
     let exit_text = reply.last_exit.as_ref().map_or("", |exit| exit.text.as_str());
-    let own_reason = if instance.why.is_empty() && severity > Severity::Normal { exit_text } else { instance.why.as_str() };
-    let details =
-        if t == Lang::English { own_reason.to_owned() } else { t.translate(&untranslated_details(t, reply, instance, own_reason)) };
+    let own_reason =
+        if instance.why.is_empty() && severity > Severity::Normal { exit_text } else { instance.why.as_str() };
+    let details = if t == Lang::English {
+        own_reason.to_owned()
+    } else {
+        t.translate(&untranslated_details(t, reply, instance, own_reason))
+    };
     let explanation = Explanation { severity, summary, details, ..Explanation::default() };
     if severity < Severity::Critical && !root_cause::is_crash_looping(instance) {
         return explanation;
     }
     let critical = Explanation { severity: Severity::Critical, ..explanation };
     let snippet = |snippet: &str| format!("supervisor:\n  daemons:\n    {daemon}: {{{snippet}}}");
-    let diagnosed =
-        |summary: &str, advice, config_snippet| Explanation { summary: summary.to_owned(), advice, config_snippet, ..critical.clone() };
+    let diagnosed = |summary: &str, advice, config_snippet| Explanation {
+        summary: summary.to_owned(),
+        advice,
+        config_snippet,
+        ..critical.clone()
+    };
     match reply.last_exit.as_ref().and_then(|exit| exit.code) {
         Some(78) => diagnosed(t.cause_config(), t.help_config(), String::new()),
         Some(77) => diagnosed(t.cause_rights(), t.help_rights(), String::new()),
@@ -67,16 +75,20 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
             diagnosed(t.cause_oom(), t.help_oom(), snippet("memoryMax: 1GB"))
         }
         // The text contains the name of the program.
-        _ if own_reason.contains("spawn:") => {
-            Explanation { details: t.translate(own_reason), ..diagnosed(t.cause_spawn(), t.help_spawn(), String::new()) }
+        _ if own_reason.contains("spawn:") => Explanation {
+            details: t.translate(own_reason),
+            ..diagnosed(t.cause_spawn(), t.help_spawn(), String::new())
+        },
+        _ if own_reason.contains("start timeout") => {
+            diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m"))
         }
-        _ if own_reason.contains("start timeout") => diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m")),
         _ if own_reason.contains("hang:") => diagnosed(t.cause_hang(), t.help_log(), String::new()),
         _ => Explanation { advice: t.help_log(), ..critical },
     }
 }
 
-/// Returns the details to translate. Leaves out what the page already shows in the state sentence or in the list of awaited processes.
+/// Returns the details to translate. Leaves out what the page already shows in the state sentence or in the list of
+/// awaited processes.
 fn untranslated_details(t: Lang, reply: &WhyReply, instance: &InstanceStatus, own_reason: &str) -> String {
     match instance.state() {
         _ if instance.held => String::new(),
@@ -96,8 +108,10 @@ pub(crate) fn describe_dependency(t: Lang, link: &WhyLink, status: &Snapshot) ->
         .iter()
         .find(|instance| instance.name == link.name)
         .filter(|instance| t != Lang::English || root_cause::is_stopped(instance));
-    instance
-        .map_or_else(|| t.translate(&link.why), |instance| summary::state_label(t, instance, summary::parse_backoff_ms(&instance.why)).1)
+    instance.map_or_else(
+        || t.translate(&link.why),
+        |instance| summary::state_label(t, instance, summary::parse_backoff_ms(&instance.why)).1,
+    )
 }
 
 /// Formats how long a state has lasted. Anything below 10 s becomes "a few seconds".
@@ -108,7 +122,9 @@ pub(crate) fn format_age(t: Lang, ms: u64) -> String {
 fn describe_exit(t: Lang, exit: &LastExit) -> String {
     match (exit.code, exit.signal) {
         (Some(0), _) => t.ended_by_command().to_owned(),
-        (_, Some(signal)) if exit.text.contains("not ours") || exit.text.contains("sent by") => t.ended_from_outside(signal),
+        (_, Some(signal)) if exit.text.contains("not ours") || exit.text.contains("sent by") => {
+            t.ended_from_outside(signal)
+        }
         _ => t.ended_with(exit_reasons::describe_exit(t, exit)),
     }
 }
@@ -120,18 +136,29 @@ mod tests {
     use super::*;
 
     fn reply(state: State, details: &str, exit: Option<LastExit>) -> WhyReply {
-        let instance = InstanceStatus { state: state.into(), why: details.into(), up_ms: 1_320_000, ..InstanceStatus::default() };
+        let instance =
+            InstanceStatus { state: state.into(), why: details.into(), up_ms: 1_320_000, ..InstanceStatus::default() };
         WhyReply { instance: Some(instance), last_exit: exit, ..WhyReply::default() }
     }
 
     #[test]
     fn ready_process_shows_uptime_and_last_exit() {
         let t = Lang::English;
-        assert_eq!(explain(t, &reply(State::Ready, "", None), "api").summary, "Ready for 22 min. It has not ended since it was started.");
-        let exit = LastExit { text: "signal 9 (KILL, not ours, perhaps out of memory)".into(), signal: Some(9), ..LastExit::default() };
+        assert_eq!(
+            explain(t, &reply(State::Ready, "", None), "api").summary,
+            "Ready for 22 min. It has not ended since it was started."
+        );
+        let exit = LastExit {
+            text: "signal 9 (KILL, not ours, perhaps out of memory)".into(),
+            signal: Some(9),
+            ..LastExit::default()
+        };
         let explanation = explain(t, &reply(State::Ready, "", Some(exit)), "api");
         assert_eq!(explanation.summary, "Ready for 22 min. The one before it was killed from outside, with signal 9.");
-        assert_eq!((explanation.severity, explanation.details.as_str(), explanation.advice), (Severity::Normal, "", ""));
+        assert_eq!(
+            (explanation.severity, explanation.details.as_str(), explanation.advice),
+            (Severity::Normal, "", "")
+        );
     }
 
     #[test]
@@ -152,9 +179,13 @@ mod tests {
         assert_eq!(explanation.summary, "It needs more memory than it may have.");
         assert!(explanation.config_snippet.contains("worker.push: {memoryMax"), "{explanation:?}");
         let refused = LastExit { code: Some(78), ..LastExit::default() };
-        assert_eq!(explain(t, &reply(State::Failed, "exit 78", Some(refused)), "api").summary, "It refuses its configuration.");
+        assert_eq!(
+            explain(t, &reply(State::Failed, "exit 78", Some(refused)), "api").summary,
+            "It refuses its configuration."
+        );
         let crashed = LastExit { signal: Some(11), text: "signal 11 (SEGV)".into(), ..LastExit::default() };
-        let explanation = explain(Lang::Chinese, &reply(State::Backoff, "signal 11 (SEGV); next try in 0.2 s", Some(crashed)), "api");
+        let explanation =
+            explain(Lang::Chinese, &reply(State::Backoff, "signal 11 (SEGV); next try in 0.2 s", Some(crashed)), "api");
         assert_eq!(explanation.details, "信号 11");
         let killed = "signal 9 (KILL, not ours, perhaps out of memory); next try in 0.2 s";
         assert_eq!(explain(t, &reply(State::Backoff, killed, None), "api").config_snippet, "");

@@ -1,4 +1,5 @@
-//! Handles the commands that operators give for processes. Each arrives as a form, and becomes a call to the supervisor.
+//! Handles the commands that operators give for processes. Each arrives as a form, and becomes a call to the
+//! supervisor.
 
 use axum::extract::State;
 use axum::http::HeaderValue;
@@ -10,7 +11,8 @@ use wk_business::actions::{Action, Details};
 use wk_business::limits::PAGE_DEADLINE;
 use wk_business::operators::rights::RESOURCE_NODE;
 use wk_proto::supervisor::v1::{
-    CommandReply, HoldRequest, NamesRequest, OpEvent, OpId, OpRequest, ScaleRequest, SignalRequest, StatusRequest, op_event,
+    CommandReply, HoldRequest, NamesRequest, OpEvent, OpId, OpRequest, ScaleRequest, SignalRequest, StatusRequest,
+    op_event,
 };
 use wk_types::{Daemon, Pool};
 
@@ -39,16 +41,21 @@ pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) 
             // Do not wait for a restart of the api: that is this process, and it must answer before it exits.
             let wait_for_end = !name.starts_with(Daemon::Api.name());
             // `no_wait`: a second click would otherwise wait for the first restart, and then restart again.
-            let started =
-                start_operation(t, supervisor.restart(OpRequest { names, no_wait: true, ..OpRequest::default() }), wait_for_end).await;
+            let started = start_operation(
+                t,
+                supervisor.restart(OpRequest { names, no_wait: true, ..OpRequest::default() }),
+                wait_for_end,
+            )
+            .await;
             (
                 Action::Restart { process },
                 started.map(|is_finished| if is_finished { t.flash_restarted(name) } else { t.flash_restarting(name) }),
             )
         }
-        "hold" => {
-            (Action::Hold { process }, run_command(t, supervisor.hold(HoldRequest { names, on: true })).await.map(|()| t.flash_held(name)))
-        }
+        "hold" => (
+            Action::Hold { process },
+            run_command(t, supervisor.hold(HoldRequest { names, on: true })).await.map(|()| t.flash_held(name)),
+        ),
         "release" => (
             Action::Release { process },
             run_command(t, supervisor.hold(HoldRequest { names, on: false })).await.map(|()| t.flash_released(name)),
@@ -62,13 +69,20 @@ pub(super) async fn handle_action(State(pages): State<Pages>, form: PostedForm) 
             (Action::Start { process }, started.map(|_| t.flash_started(name)))
         }
         "kill" if can_kill(&pages, name) => {
-            let killed = run_command(t, supervisor.signal(SignalRequest { names, signal: SIGKILL, back_after_ms: None })).await;
+            let killed =
+                run_command(t, supervisor.signal(SignalRequest { names, signal: SIGKILL, back_after_ms: None })).await;
             (Action::Kill { process }, killed.map(|()| t.flash_killed(name)))
         }
-        "scale" => (Action::Scale { with: Details::default() }, scale(supervisor, &form).await.map(|()| t.flash_scaled().to_owned())),
+        "scale" => (
+            Action::Scale { with: Details::default() },
+            scale(supervisor, &form).await.map(|()| t.flash_scaled().to_owned()),
+        ),
         "stop-here" => {
             let op = form.field("op").parse().unwrap_or(0);
-            (Action::CancelOrder {}, run_command(t, supervisor.cancel_op(OpId { op })).await.map(|()| t.flash_upgrade_stopped().to_owned()))
+            (
+                Action::CancelOrder {},
+                run_command(t, supervisor.cancel_op(OpId { op })).await.map(|()| t.flash_upgrade_stopped().to_owned()),
+            )
         }
         _ => return form.redirect_back(t.form_expired()),
     };
@@ -85,7 +99,8 @@ async fn upgrade(pages: &Pages, mut supervisor: Supervisor, form: &PostedForm) -
     };
     let include_gateway = form.field("gateway") == "1"
         || dialog::keeps_connections(supervisor.clone(), "roll", dialog::outdated_processes(&status, true)).await;
-    let (names, before) = (dialog::outdated_processes(&status, include_gateway), read_client_counters(pages, &status).await);
+    let (names, before) =
+        (dialog::outdated_processes(&status, include_gateway), read_client_counters(pages, &status).await);
     if names.is_empty() {
         return form.finish(&Action::Upgrade {}, t.nothing_to_upgrade());
     }
@@ -100,7 +115,10 @@ async fn upgrade(pages: &Pages, mut supervisor: Supervisor, form: &PostedForm) -
         Ok(event) => {
             let mut response = form.finish(&Action::Upgrade {}, t.flash_upgrade_started());
             let name = form.ctx.cookie_name(super::COUNTERS_COOKIE);
-            let cookie = format!("{name}={}; Path=/web; Max-Age=3600; HttpOnly; SameSite=Strict", roll::encode_cookie(event.op, &before));
+            let cookie = format!(
+                "{name}={}; Path=/web; Max-Age=3600; HttpOnly; SameSite=Strict",
+                roll::encode_cookie(event.op, &before)
+            );
             if let Ok(value) = HeaderValue::try_from(cookie) {
                 response.headers_mut().append(SET_COOKIE, value);
             }
@@ -132,7 +150,8 @@ async fn first_event(t: Lang, mut stream: Streaming<OpEvent>) -> Result<OpEvent,
     }
 }
 
-/// Starts an operation. If `wait_for_end` is true, waits for the operation to finish, at most for [`PAGE_DEADLINE`]. Returns whether it has finished.
+/// Starts an operation. If `wait_for_end` is true, waits for the operation to finish, at most for [`PAGE_DEADLINE`].
+/// Returns whether it has finished.
 async fn start_operation(
     t: Lang,
     call: impl Future<Output = Result<tonic::Response<Streaming<OpEvent>>, Status>>,
@@ -154,7 +173,10 @@ async fn start_operation(
 }
 
 /// Returns the error text if a command has failed.
-async fn run_command(t: Lang, call: impl Future<Output = Result<tonic::Response<CommandReply>, Status>>) -> Result<(), String> {
+async fn run_command(
+    t: Lang,
+    call: impl Future<Output = Result<tonic::Response<CommandReply>, Status>>,
+) -> Result<(), String> {
     let reply = call_with_timeout(call).await.map_err(|status| describe_error(t, &status))?;
     if reply.code == 0 { Ok(()) } else { Err(reply.message) }
 }

@@ -27,20 +27,26 @@ pub(super) struct LogRow {
 }
 
 impl LogRow {
-    /// Parses `2026-12-20T20:10:31.090602Z  INFO wk_lifecycle::run: starting`. Lines in another format become only text.
+    /// Parses `2026-12-20T20:10:31.090602Z  INFO wk_lifecycle::run: starting`. Lines in another format become only
+    /// text.
     pub(super) fn parse(line: &str) -> Self {
         let try_parse = || {
-            let (timestamp, rest) = line
-                .split_once("Z ")
-                .filter(|(timestamp, _)| timestamp.len() == 26 && timestamp.is_ascii() && timestamp.as_bytes().get(10) == Some(&b'T'))?;
+            let (timestamp, rest) = line.split_once("Z ").filter(|(timestamp, _)| {
+                timestamp.len() == 26 && timestamp.is_ascii() && timestamp.as_bytes().get(10) == Some(&b'T')
+            })?;
             let (level, rest) = rest.trim_start().split_once(' ')?;
-            let (module, text) = rest.split_once(": ").filter(|(module, _)| module.starts_with("wk_")).unwrap_or(("", rest));
+            let (module, text) =
+                rest.split_once(": ").filter(|(module, _)| module.starts_with("wk_")).unwrap_or(("", rest));
             let class = match level {
                 "ERROR" => "bad-text",
                 "WARN" => "warn-text",
                 _ => "",
             };
-            let time = format!("<time datetime=\"{}Z\" data-of=\"log\">{} UTC</time> ", timestamp.get(..23)?, timestamp.get(11..19)?);
+            let time = format!(
+                "<time datetime=\"{}Z\" data-of=\"log\">{} UTC</time> ",
+                timestamp.get(..23)?,
+                timestamp.get(11..19)?
+            );
             let text = if level == "INFO" { text.to_owned() } else { format!("{level} {text}") };
             Some(Self { class, time, module: module.to_owned(), text })
         };
@@ -69,7 +75,9 @@ pub(super) async fn tail(mut supervisor: Supervisor, name: &str, lines: u32) -> 
         }
         Ok(found)
     };
-    timeout(PAGE_DEADLINE, read).await.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the supervisor does not answer")))
+    timeout(PAGE_DEADLINE, read)
+        .await
+        .unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the supervisor does not answer")))
 }
 
 pub(super) async fn show(pages: &Pages, ctx: &PageContext, name: &str) -> Response {
@@ -77,7 +85,9 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext, name: &str) -> Respon
     let (lines, empty_text, exists) = match tail(pages.control.client_for(&ctx.operator), name, LINES_MAX).await {
         Ok(lines) => (lines, t.no_lines().to_owned(), true),
         Err(status) if status.code() == tonic::Code::NotFound => (Vec::new(), t.no_such_process(name), false),
-        Err(_) if !pages.control.has_supervisor() => (Vec::new(), t.log_in_journal(format!("wkctl logs {name} -f")), true),
+        Err(_) if !pages.control.has_supervisor() => {
+            (Vec::new(), t.log_in_journal(format!("wkctl logs {name} -f")), true)
+        }
         Err(_) => (Vec::new(), t.supervisor_down().to_owned(), true),
     };
     let page = LogPage { ctx, name, back_href: path(&["processes", name]), lines, empty_text };
@@ -93,7 +103,10 @@ mod tests {
     fn parses_log_line_and_highlights_warnings() {
         let line = |level: &str| LogRow::parse(&format!("2026-12-20T20:10:31.090602Z {level} wk_rpc::disk: slow: 3 s"));
         let (warn, info) = (line(" WARN"), line(" INFO"));
-        assert_eq!((warn.class, warn.module.as_str(), warn.text.as_str()), ("warn-text", "wk_rpc::disk", "WARN slow: 3 s"));
+        assert_eq!(
+            (warn.class, warn.module.as_str(), warn.text.as_str()),
+            ("warn-text", "wk_rpc::disk", "WARN slow: 3 s")
+        );
         assert_eq!((info.class, info.text.as_str()), ("", "slow: 3 s"));
         assert_eq!(info.time, "<time datetime=\"2026-12-20T20:10:31.090Z\" data-of=\"log\">20:10:31 UTC</time> ");
         for other in ["", "panicked at 'Z'", "群群群群群群群群Z ERROR x", "2026-12-20T20:10:31.090602Z "] {

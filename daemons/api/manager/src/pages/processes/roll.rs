@@ -1,7 +1,7 @@
 //! Progress of an upgrade: which processes are replaced, and what clients noticed.
 //!
-//! The browser keeps the gateway's counters from before the upgrade. So the comparison still works after a reload, and after a restart of this
-//! process.
+//! The browser keeps the gateway's counters from before the upgrade. So the comparison still works after a reload, and
+//! after a restart of this process.
 
 use std::time::Duration;
 
@@ -15,7 +15,8 @@ use crate::pages::control::Supervisor;
 
 /// A finished upgrade is shown for this time. Unit: ms.
 const SHOW_FINISHED_MS: u64 = 10 * 60_000;
-/// The supervisor sends the past events of an operation without delay. A pause of this length means that all of them have been read.
+/// The supervisor sends the past events of an operation without delay. A pause of this length means that all of them
+/// have been read.
 const EVENT_IDLE_TIMEOUT: Duration = Duration::from_millis(60);
 
 /// Counters of the gateways.
@@ -50,7 +51,11 @@ impl ClientCounters {
     /// Returns the number of clients that the server has disconnected between `self` and `now`.
     pub(super) fn disconnected_until(&self, now: &Self) -> u64 {
         // When a gateway ends, all its connections end too.
-        if now.generation == self.generation { now.dropped.saturating_sub(self.dropped) } else { self.online + now.dropped }
+        if now.generation == self.generation {
+            now.dropped.saturating_sub(self.dropped)
+        } else {
+            self.online + now.dropped
+        }
     }
 }
 
@@ -100,8 +105,10 @@ impl Roll {
 
     /// Creates the progress from the events of the operation.
     pub(super) fn new(op: &OpSummary, events: &[OpEvent], status: &Snapshot) -> Self {
-        let is_verified = |name: &str| events.iter().any(|event| event.instance == name && event.text.starts_with("proved"));
-        let current = events.iter().rev().find(|event| !event.instance.is_empty()).map_or("", |event| event.instance.as_str());
+        let is_verified =
+            |name: &str| events.iter().any(|event| event.instance == name && event.text.starts_with("proved"));
+        let current =
+            events.iter().rev().find(|event| !event.instance.is_empty()).map_or("", |event| event.instance.as_str());
         let is_running = op.state != "done";
         let targets = status
             .instances
@@ -131,8 +138,9 @@ fn is_selected(instance: &str, names: &[String]) -> bool {
 
 /// Returns the running upgrade, or one that this browser has started and that ended recently.
 pub(super) fn find_roll(ops: &[OpSummary], own_op: Option<u64>) -> Option<&OpSummary> {
-    let is_visible =
-        |op: &&OpSummary| op.state == "running" || Some(op.op) == own_op && op.age_ms.saturating_sub(op.took_ms) < SHOW_FINISHED_MS;
+    let is_visible = |op: &&OpSummary| {
+        op.state == "running" || Some(op.op) == own_op && op.age_ms.saturating_sub(op.took_ms) < SHOW_FINISHED_MS
+    };
     ops.iter().rev().filter(|op| op.kind == "roll").find(is_visible)
 }
 
@@ -158,30 +166,54 @@ mod tests {
 
     fn status(generation: u64) -> Snapshot {
         let instance = |name: &str| InstanceStatus { name: name.into(), generation, ..InstanceStatus::default() };
-        Snapshot { instances: ["gateway@0", "worker.user@0", "worker.push@0"].map(instance).to_vec(), ..Snapshot::default() }
+        Snapshot {
+            instances: ["gateway@0", "worker.user@0", "worker.push@0"].map(instance).to_vec(),
+            ..Snapshot::default()
+        }
     }
 
     #[test]
     fn counts_disconnected_clients_across_gateway_restart() {
         let metrics = |online, stopping| {
             let closed = "wk_gateway_conns_closed_total{reason=";
-            let text = format!("# HELP x\napp_conn_count_total {online}\n{closed}\"peer\"}} 9\n{closed}\"stopping\"}} {stopping}\n");
+            let text = format!(
+                "# HELP x\napp_conn_count_total {online}\n{closed}\"peer\"}} 9\n{closed}\"stopping\"}} {stopping}\n"
+            );
             vec![("gateway@0".parse().unwrap(), text), ("api@0".parse().unwrap(), "app_conn_count_total 5\n".into())]
         };
         let before = ClientCounters::from_metrics(&metrics(100, 3), &status(1));
         assert_eq!(before, ClientCounters { online: 100, dropped: 3, generation: 1 });
-        assert_eq!(before.disconnected_until(&ClientCounters::from_metrics(&metrics(90, 3), &status(1))), 0, "ten went by themselves");
+        assert_eq!(
+            before.disconnected_until(&ClientCounters::from_metrics(&metrics(90, 3), &status(1))),
+            0,
+            "ten went by themselves"
+        );
         assert_eq!(before.disconnected_until(&ClientCounters::from_metrics(&metrics(98, 5), &status(1))), 2);
-        assert_eq!(before.disconnected_until(&ClientCounters::from_metrics(&metrics(80, 0), &status(2))), 100, "the gateway was replaced");
+        assert_eq!(
+            before.disconnected_until(&ClientCounters::from_metrics(&metrics(80, 0), &status(2))),
+            100,
+            "the gateway was replaced"
+        );
         assert_eq!(decode_cookie(&encode_cookie(7, &before)), Some((7, before)));
         assert_eq!((decode_cookie(""), decode_cookie("1.2.x.4"), decode_cookie("1.2.3.4.5")), (None, None, None));
     }
 
     #[test]
     fn steps_follow_operation_events() {
-        let event = |instance: &str, text: &str| OpEvent { instance: instance.into(), text: text.into(), ..OpEvent::default() };
-        let events = [event("worker.user@0", "stopping"), event("worker.user@0", "proved (1 of 2)"), event("worker.push@0", "stopping")];
-        let op = OpSummary { op: 3, kind: "roll".into(), names: vec!["worker".into()], state: "running".into(), ..OpSummary::default() };
+        let event =
+            |instance: &str, text: &str| OpEvent { instance: instance.into(), text: text.into(), ..OpEvent::default() };
+        let events = [
+            event("worker.user@0", "stopping"),
+            event("worker.user@0", "proved (1 of 2)"),
+            event("worker.push@0", "stopping"),
+        ];
+        let op = OpSummary {
+            op: 3,
+            kind: "roll".into(),
+            names: vec!["worker".into()],
+            state: "running".into(),
+            ..OpSummary::default()
+        };
         let roll = Roll::new(&op, &events, &status(1));
         let steps: Vec<_> = roll.steps.iter().map(|step| (step.name.as_str(), step.class)).collect();
         assert_eq!(steps, [("worker.user@0", "done"), ("worker.push@0", "now")]);
@@ -190,7 +222,13 @@ mod tests {
 
     #[test]
     fn finished_upgrade_is_shown_only_to_its_initiator() {
-        let op = |op, state: &str, age_ms| OpSummary { op, kind: "roll".into(), state: state.into(), age_ms, ..OpSummary::default() };
+        let op = |op, state: &str, age_ms| OpSummary {
+            op,
+            kind: "roll".into(),
+            state: state.into(),
+            age_ms,
+            ..OpSummary::default()
+        };
         let found = |ops: &[OpSummary], own_op| find_roll(ops, own_op).map(|op| op.op);
         assert_eq!(found(&[op(1, "running", 5)], None), Some(1));
         assert_eq!(found(&[op(1, "done", 5)], None), None);

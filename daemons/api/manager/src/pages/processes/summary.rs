@@ -38,11 +38,14 @@ pub(super) fn state_label(t: Lang, instance: &InstanceStatus, next_attempt_ms: O
         _ if instance.held => (Severity::Info, t.held().to_owned()),
         State::Ready => (Severity::Normal, t.ready().to_owned()),
         State::Starting | State::Spawning => (Severity::Info, t.starting().to_owned()),
-        // Find the awaited process in the text by the `@` in its name. The text has no name while the process only waits for its turn to start.
-        State::Waiting | State::Blocked => match instance.why.split([' ', ',', ':']).find(|label| label.contains('@')) {
-            Some(name) => (Severity::Info, t.waits_for(name)),
-            None => (Severity::Info, t.starting().to_owned()),
-        },
+        // Find the awaited process in the text by the `@` in its name. The text has no name while the process only
+        // waits for its turn to start.
+        State::Waiting | State::Blocked => {
+            match instance.why.split([' ', ',', ':']).find(|label| label.contains('@')) {
+                Some(name) => (Severity::Info, t.waits_for(name)),
+                None => (Severity::Info, t.starting().to_owned()),
+            }
+        }
         State::Degraded if root_cause::is_waiting_for_other(instance) => (Severity::Info, t.degraded().to_owned()),
         State::Degraded => (Severity::Warning, t.degraded().to_owned()),
         State::Suspect => (Severity::Warning, t.unresponsive().to_owned()),
@@ -76,7 +79,9 @@ pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
     let (total, ready) = (wanted().count(), wanted().filter(|instance| is_working(instance.state())).count());
     let is_running = |kind: &str| status.ops.iter().any(|op| op.kind == kind && op.state == "running");
     let is_stopping = matches!(status.overall.as_str(), "down" | "stopping");
-    if let Some(problem) = root_cause::worst_failing(status).filter(|_| !is_stopping).map(|instance| root_cause::describe(t, instance)) {
+    if let Some(problem) =
+        root_cause::worst_failing(status).filter(|_| !is_stopping).map(|instance| root_cause::describe(t, instance))
+    {
         return (problem.title, problem.text);
     }
     let title = match status.overall.as_str() {
@@ -91,8 +96,8 @@ pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
     (title, t.select_process_help().to_owned())
 }
 
-/// Returns the process that most needs an explanation. In order of preference: the cause of a problem, the process with the highest severity, the
-/// most recently restarted process, the first process.
+/// Returns the process that most needs an explanation. In order of preference: the cause of a problem, the process with
+/// the highest severity, the most recently restarted process, the first process.
 pub(crate) fn most_relevant(status: &Snapshot) -> Option<&InstanceStatus> {
     let relevance = |instance: &&InstanceStatus| {
         let restarted = if instance.restarts > 0 { u64::MAX - instance.last_restart_ms_ago } else { 0 };
@@ -112,7 +117,13 @@ mod tests {
     use super::*;
 
     fn instance(name: &str, state: State, reason: &str) -> InstanceStatus {
-        InstanceStatus { name: name.into(), state: state.into(), why: reason.into(), wanted: true, ..InstanceStatus::default() }
+        InstanceStatus {
+            name: name.into(),
+            state: state.into(),
+            why: reason.into(),
+            wanted: true,
+            ..InstanceStatus::default()
+        }
     }
 
     #[test]
@@ -120,11 +131,17 @@ mod tests {
         let t = Lang::English;
         let label_for = |process: &InstanceStatus| state_label(t, process, parse_backoff_ms(&process.why));
         assert_eq!(label_for(&instance("api@0", State::Ready, "")), (Severity::Normal, "ready".into()));
-        assert_eq!(label_for(&instance("api@0", State::Waiting, "waits for cluster@0")), (Severity::Info, "waits for cluster@0".into()));
+        assert_eq!(
+            label_for(&instance("api@0", State::Waiting, "waits for cluster@0")),
+            (Severity::Info, "waits for cluster@0".into())
+        );
         let crashed = instance("api@0", State::Backoff, "exit 1; next try in 12.3 s; crash loop");
         assert_eq!(label_for(&crashed), (Severity::Critical, "starts in 12 s".into()));
         assert_eq!(label_for(&InstanceStatus { held: true, ..crashed }), (Severity::Info, "held".into()));
-        assert_eq!(label_for(&InstanceStatus { crash_loop: true, ..instance("api@0", State::Starting, "") }).0, Severity::Critical);
+        assert_eq!(
+            label_for(&InstanceStatus { crash_loop: true, ..instance("api@0", State::Starting, "") }).0,
+            Severity::Critical
+        );
         assert_eq!((parse_backoff_ms("exit 1"), parse_backoff_ms("next try in x s")), (None, None));
     }
 

@@ -1,5 +1,5 @@
-//! Case-insensitive substring search in user and channel names. There is no index for this, so it scans the names until [`NAME_SEARCH_TIMEOUT`] has
-//! passed.
+//! Case-insensitive substring search in user and channel names. There is no index for this, so it scans the names until
+//! [`NAME_SEARCH_TIMEOUT`] has passed.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +41,12 @@ fn contains_lowercase(name: &str, lowercase: &str) -> bool {
 }
 
 /// Finds users with a token. Also returns true if the search stopped before all users were read.
-async fn scan_users(monitor: &dyn Monitor, lowercase: &str, limit: usize, deadline: Instant) -> (BTreeSet<String>, bool) {
+async fn scan_users(
+    monitor: &dyn Monitor,
+    lowercase: &str,
+    limit: usize,
+    deadline: Instant,
+) -> (BTreeSet<String>, bool) {
     let table = Table::User.into();
     let mut after = None;
     let mut found = BTreeSet::new();
@@ -50,17 +55,29 @@ async fn scan_users(monitor: &dyn Monitor, lowercase: &str, limit: usize, deadli
         let request = RowsRequest { table, after, limit: PAGE_SIZE, through: last_bucket, ..RowsRequest::default() };
         let Ok(Ok(reply)) = timeout_at(deadline, monitor.rows(request)).await else { return (found, true) };
         after = reply.rows.last().and_then(|row| row.key.clone());
-        found.extend(reply.rows.into_iter().filter_map(|row| Some(row.key?.id)).filter(|uid| contains_lowercase(uid, lowercase)));
+        found.extend(
+            reply.rows.into_iter().filter_map(|row| Some(row.key?.id)).filter(|uid| contains_lowercase(uid, lowercase)),
+        );
         if !reply.more || after.is_none() || found.len() >= limit {
             return (found, reply.more);
         }
     }
 }
 
-async fn scan_channels(monitor: &dyn Monitor, lowercase: &str, limit: usize, deadline: Instant) -> (Vec<ChannelRef>, bool) {
+async fn scan_channels(
+    monitor: &dyn Monitor,
+    lowercase: &str,
+    limit: usize,
+    deadline: Instant,
+) -> (Vec<ChannelRef>, bool) {
     let (mut after, mut found) = (Vec::new(), Vec::new());
     loop {
-        let request = ChannelsRequest { after, limit: PAGE_SIZE, through: Some(u32::from(BUCKETS) - 1), ..ChannelsRequest::default() };
+        let request = ChannelsRequest {
+            after,
+            limit: PAGE_SIZE,
+            through: Some(u32::from(BUCKETS) - 1),
+            ..ChannelsRequest::default()
+        };
         let Ok(Ok(reply)) = timeout_at(deadline, monitor.channels(request)).await else { return (found, true) };
         found.extend(reply.channels.into_iter().filter(|channel| contains_lowercase(&channel.id, lowercase)));
         after = reply.next;
@@ -71,7 +88,13 @@ async fn scan_channels(monitor: &dyn Monitor, lowercase: &str, limit: usize, dea
 }
 
 /// Finds connected users. Gateways distinguish upper and lower case, so this tries the usual spellings.
-async fn find_online_users(monitor: &dyn Monitor, text: &str, lowercase: &str, users_max: usize, deadline: Instant) -> BTreeSet<String> {
+async fn find_online_users(
+    monitor: &dyn Monitor,
+    text: &str,
+    lowercase: &str,
+    users_max: usize,
+    deadline: Instant,
+) -> BTreeSet<String> {
     let mut chars = lowercase.chars();
     let capitalized: String = chars.next().into_iter().flat_map(char::to_uppercase).chain(chars).collect();
     let mut found = BTreeSet::new();

@@ -22,8 +22,8 @@ use crate::pages::lang::Lang;
 
 /// Number of lines from each log.
 const LOG_LINES: u32 = 500;
-/// Fields of log lines that name a user or channel, or something that belongs to one. Includes the fields with operators' commands and with plugin
-/// output, which may contain names.
+/// Fields of log lines that name a user or channel, or something that belongs to one. Includes the fields with
+/// operators' commands and with plugin output, which may contain names.
 const PRIVATE_FIELDS: [&str; 17] = [
     "uid",
     "uids",
@@ -61,7 +61,13 @@ pub(super) async fn build_bundle(pages: &Pages, operator: &Operator) -> io::Resu
     );
     let text = |part: Result<String, String>| part.unwrap_or_else(|reason| format!("not known: {reason}\n"));
     let versions = |hello: pb::HelloReply| {
-        format!("wk-api {}\nwksupervisor {}\nnode {}\n{}\n", env!("CARGO_PKG_VERSION"), hello.version, hello.node_id, rfc3339(unix_ms()))
+        format!(
+            "wk-api {}\nwksupervisor {}\nnode {}\n{}\n",
+            env!("CARGO_PKG_VERSION"),
+            hello.version,
+            hello.node_id,
+            rfc3339(unix_ms())
+        )
     };
     let files = [
         ("versions.txt", text(hello.map(versions))),
@@ -104,7 +110,8 @@ async fn with_timeout<T>(read: impl Future<Output = Result<T, Status>>) -> Resul
 
 async fn read_events(mut supervisor: Supervisor) -> Result<String, String> {
     with_timeout(async {
-        let (mut stream, mut text) = (supervisor.events(pb::EventsRequest::default()).await?.into_inner(), String::new());
+        let (mut stream, mut text) =
+            (supervisor.events(pb::EventsRequest::default()).await?.into_inner(), String::new());
         while let Some(event) = stream.message().await? {
             let pb::Event { wall_ms, kind, instance, from, to, cause, text: message, .. } = event;
             writeln!(text, "{} {kind} {instance} {from} {to} {cause} {message}", rfc3339(wall_ms)).unwrap_or_default();
@@ -126,7 +133,8 @@ async fn read_logs(mut supervisor: Supervisor) -> Result<String, String> {
     .await
 }
 
-/// Replaces private names in log lines with pseudonyms. The same name always gets the same pseudonym, so that it can be traced through the logs.
+/// Replaces private names in log lines with pseudonyms. The same name always gets the same pseudonym, so that it can be
+/// traced through the logs.
 fn pseudonymize(lines: &str, hasher: &RandomState) -> String {
     lines.lines().fold(String::new(), |mut text, line| {
         let json = pseudonymize_json(line, hasher);
@@ -188,13 +196,18 @@ mod tests {
     #[test]
     fn pseudonyms_hide_names_and_are_consistent() {
         let hasher = RandomState::new();
-        let log = "api@0 INFO sent uid=\"zoe \\\" smith\" took=5\napi@0 WARN late channel_id=g1 uids=[\"ben\", \"a]\"] pid=7 uid=\"zoe \\\" smith\"";
+        let log = "api@0 INFO sent uid=\"zoe \\\" smith\" took=5\napi@0 WARN late channel_id=g1 uids=[\"ben\", \"a]\"] \
+            pid=7 uid=\"zoe \\\" smith\"";
         let text = pseudonymize(log, &hasher);
-        assert!(!text.contains("zoe") && !text.contains("smith") && !text.contains("g1") && !text.contains("ben"), "{text}");
+        assert!(
+            !text.contains("zoe") && !text.contains("smith") && !text.contains("g1") && !text.contains("ben"),
+            "{text}"
+        );
         assert!(text.contains("took=5\n") && text.contains(" pid=7 "), "{text}");
         let uids: Vec<&str> = text.split(" uid=").skip(1).filter_map(|rest| rest.split([' ', '\n']).next()).collect();
         assert!(uids.len() == 2 && uids[0] == uids[1], "{text}");
-        let command_line = "api@0 INFO order of an operator operator=\"admin\" what=\"kick zoe\" result=\"zoe was kicked.\"";
+        let command_line =
+            "api@0 INFO order of an operator operator=\"admin\" what=\"kick zoe\" result=\"zoe was kicked.\"";
         let json = "api@0 {\"level\":\"INFO\",\"uid\":\"zoe\",\"took\":5}";
         let text = pseudonymize(&format!("{command_line}\n{json}"), &hasher);
         assert!(!text.contains("zoe") && text.contains("admin") && text.contains("\"took\":5"), "{text}");

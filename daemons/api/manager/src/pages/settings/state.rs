@@ -9,18 +9,25 @@ use crate::pages::lang::{Lang, texts};
 texts! {
     settings_applied_all = "All settings are in force", "所有设置均已生效";
     settings_overridden(keys) = "Some settings of the file are not in force: {keys}", "文件中的部分设置未生效：{keys}";
-    settings_overridden_advice = "Flags override the environment, and the environment overrides the file. See where the values come from.", "命令行参数优先于环境变量，环境变量优先于文件。请查看各值的来源。";
+    settings_overridden_advice =
+        "Flags override the environment, and the environment overrides the file. See where the values come from.",
+        "命令行参数优先于环境变量，环境变量优先于文件。请查看各值的来源。";
     settings_source_overrides(source, overridden) = "{source}, although {overridden}", "{source}（但 {overridden}）";
     settings_refused = "The configuration is refused", "配置被拒绝";
-    settings_refused_advice = "The previous settings stay in force. Correct this, then read the file again:", "之前的配置继续有效。请修正以下内容后重新读取：";
+    settings_refused_advice = "The previous settings stay in force. Correct this, then read the file again:",
+        "之前的配置继续有效。请修正以下内容后重新读取：";
     settings_file_changed = "The file has changes that are not in force yet", "文件中有尚未生效的更改";
-    settings_file_changed_advice = "They were made after the file was read. Read it again to use them.", "这些更改是在读取配置之后做出的，重新读取后生效。";
+    settings_file_changed_advice = "They were made after the file was read. Read it again to use them.",
+        "这些更改是在读取配置之后做出的，重新读取后生效。";
     settings_outdated(names) = "Old settings are still in use by {names}", "{names} 仍在使用旧设置";
     settings_outdated_advice = "A restart gives it the new ones: see Processes.", "重启后即可使用新设置。";
-    settings_deferred = "Some settings wait for the next start of the supervisor", "部分设置在 supervisor 下次启动后生效";
-    settings_deferred_advice = "They are marked below. Clients notice nothing until then.", "已在下方标出，在此之前客户端不受影响。";
+    settings_deferred = "Some settings wait for the next start of the supervisor",
+        "部分设置在 supervisor 下次启动后生效";
+    settings_deferred_advice = "They are marked below. Clients notice nothing until then.",
+        "已在下方标出，在此之前客户端不受影响。";
     settings_unknown = "The settings are not known now", "目前无法获知设置";
-    settings_unknown_advice = "They come from the supervisor, which does not answer. The node goes on.", "设置由 supervisor 提供，而它没有响应。节点继续运行。";
+    settings_unknown_advice = "They come from the supervisor, which does not answer. The node goes on.",
+        "设置由 supervisor 提供，而它没有响应。节点继续运行。";
 }
 
 /// A heading with advice.
@@ -51,14 +58,18 @@ impl SupervisorReplies<'_> {
             };
         }
         if let Err(reason) = self.settings {
-            return Heading { problems: vec![reason.clone()], ..heading(t.settings_unknown().to_owned(), t.settings_unknown_advice()) };
+            return Heading {
+                problems: vec![reason.clone()],
+                ..heading(t.settings_unknown().to_owned(), t.settings_unknown_advice())
+            };
         }
         let waiting = self.status.map_or(&[][..], |status| &status.waiting_keys);
         let is_new = |change: &pb::ConfigChange| !waiting.contains(&change.key);
         if self.dry_run.is_some_and(|reply| reply.changes.iter().any(is_new)) {
             return heading(t.settings_file_changed().to_owned(), t.settings_file_changed_advice());
         }
-        let outdated = self.status.map_or(&[][..], |status| &status.instances).iter().filter(|entry| is_outdated(entry));
+        let outdated =
+            self.status.map_or(&[][..], |status| &status.instances).iter().filter(|entry| is_outdated(entry));
         let outdated = outdated.map(|entry| entry.name.as_str()).collect::<Vec<_>>().join(", ");
         if !outdated.is_empty() {
             return heading(t.settings_outdated(outdated), t.settings_outdated_advice());
@@ -66,7 +77,8 @@ impl SupervisorReplies<'_> {
         if !waiting.is_empty() {
             return heading(t.settings_deferred().to_owned(), t.settings_deferred_advice());
         }
-        let overridden = self.settings.iter().flat_map(|reply| &reply.settings).filter(|entry| !entry.overruled.is_empty());
+        let overridden =
+            self.settings.iter().flat_map(|reply| &reply.settings).filter(|entry| !entry.overruled.is_empty());
         match overridden.map(|entry| entry.key.as_str()).collect::<Vec<_>>().join(", ") {
             keys if keys.is_empty() => heading(t.settings_applied_all().to_owned(), ""),
             keys => heading(t.settings_overridden(keys), t.settings_overridden_advice()),
@@ -95,8 +107,8 @@ pub(super) fn describe_source(t: Lang, setting: &pb::Setting) -> String {
     }
 }
 
-/// Returns whether the table shows a setting. With a search text, the table shows the matching settings. Without one, it shows those that are set or
-/// wait for a restart, or every setting if `show_all` is true.
+/// Returns whether the table shows a setting. With a search text, the table shows the matching settings. Without one,
+/// it shows those that are set or wait for a restart, or every setting if `show_all` is true.
 pub(super) fn is_visible(setting: &pb::Setting, search: &str, show_all: bool) -> bool {
     if search.is_empty() {
         return show_all || setting.waits || !setting.source.is_empty();
@@ -127,11 +139,17 @@ pub(super) fn describe_changes(t: Lang, changes: &[pb::ConfigChange]) -> Vec<Cha
     changes.iter().map(|change| Change { key: change.key.clone(), effect: effect(change) }).collect()
 }
 
-/// Returns the daemons that a reload with restart would restart. Includes those that an earlier reload has left running with the old configuration.
+/// Returns the daemons that a reload with restart would restart. Includes those that an earlier reload has left running
+/// with the old configuration.
 pub(super) fn daemons_to_restart(changes: &[pb::ConfigChange], status: Option<&pb::Snapshot>) -> BTreeSet<String> {
     let outdated = status.into_iter().flat_map(|status| &status.instances).filter(|entry| is_outdated(entry));
     let outdated = outdated.filter_map(|entry| entry.name.split('@').next()).map(str::to_owned);
-    changes.iter().filter(|change| change.effect == "restart").flat_map(|change| change.daemons.clone()).chain(outdated).collect()
+    changes
+        .iter()
+        .filter(|change| change.effect == "restart")
+        .flat_map(|change| change.daemons.clone())
+        .chain(outdated)
+        .collect()
 }
 
 #[cfg(test)]
@@ -139,7 +157,11 @@ mod tests {
     use super::*;
 
     fn change(key: &str, effect: &str, daemons: &[&str]) -> pb::ConfigChange {
-        pb::ConfigChange { key: key.into(), effect: effect.into(), daemons: daemons.iter().map(|name| (*name).to_owned()).collect() }
+        pb::ConfigChange {
+            key: key.into(),
+            effect: effect.into(),
+            daemons: daemons.iter().map(|name| (*name).to_owned()).collect(),
+        }
     }
 
     #[test]
@@ -153,26 +175,41 @@ mod tests {
         status.waiting_keys = vec!["dataDir".into()];
         dry_run.changes = vec![change("dataDir", "supervisor", &[])];
         assert!(heading_for(&status, &dry_run).title.starts_with("Some settings wait for the next start"));
-        let outdated = pb::InstanceStatus { name: "api@0".into(), pending_restart: vec!["configuration".into()], ..Default::default() };
+        let outdated = pb::InstanceStatus {
+            name: "api@0".into(),
+            pending_restart: vec!["configuration".into()],
+            ..Default::default()
+        };
         status.instances = vec![outdated];
         assert_eq!(heading_for(&status, &dry_run).title, "Old settings are still in use by api@0");
         dry_run.changes.push(change("mode", "restart", &["api"]));
         assert_eq!(heading_for(&status, &dry_run).title, "The file has changes that are not in force yet");
         (dry_run.code, dry_run.message) = (
             78,
-            "configuration refused\n  gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3); the old configuration holds"
+            "configuration refused\n  gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3); the old \
+             configuration holds"
                 .into(),
         );
-        assert_eq!(heading_for(&status, &dry_run).problems, ["gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3)"]);
-        let root =
-            pb::Setting { key: "rootDir".into(), source: "flag --data".into(), overruled: "w.yaml:1 says /d".into(), ..Default::default() };
+        assert_eq!(
+            heading_for(&status, &dry_run).problems,
+            ["gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3)"]
+        );
+        let root = pb::Setting {
+            key: "rootDir".into(),
+            source: "flag --data".into(),
+            overruled: "w.yaml:1 says /d".into(),
+            ..Default::default()
+        };
         assert_eq!(describe_source(t, &root), "flag --data, although w.yaml:1 says /d");
         let settings = pb::SettingsReply { settings: vec![root], ..Default::default() };
         let overridden = SupervisorReplies { settings: Ok(&settings), status: None, dry_run: None }.heading(t);
         assert_eq!(overridden.title, "Some settings of the file are not in force: rootDir");
         let reason = "away".to_owned();
         let unavailable = SupervisorReplies { settings: Err(&reason), status: None, dry_run: None }.heading(t);
-        assert_eq!((unavailable.title.as_str(), unavailable.problems), ("The settings are not known now", vec![reason]));
+        assert_eq!(
+            (unavailable.title.as_str(), unavailable.problems),
+            ("The settings are not known now", vec![reason])
+        );
     }
 
     #[test]
@@ -188,16 +225,27 @@ mod tests {
         assert!(is_visible(&set, "", false) && !is_visible(&unset, "", false) && is_visible(&unset, "", true));
         assert!(is_visible(&unset, "IDLE", false) && is_visible(&set, "yaml", false) && !is_visible(&unset, "x", true));
         let source = |entry| describe_source(Lang::English, &entry);
-        assert_eq!([source(set), source(unset), source(entry("4m", ""))], ["w.yaml:3", "default", "follows from others"]);
+        assert_eq!(
+            [source(set), source(unset), source(entry("4m", ""))],
+            ["w.yaml:3", "default", "follows from others"]
+        );
     }
 
     #[test]
     fn reload_lists_each_daemon_to_restart_once() {
-        let all = [change("a", "restart", &["api", "gateway"]), change("b", "restart", &["api"]), change("c", "live", &[])];
+        let all =
+            [change("a", "restart", &["api", "gateway"]), change("b", "restart", &["api"]), change("c", "live", &[])];
         let changes = describe_changes(Lang::English, &all);
-        assert_eq!((changes[0].effect.as_str(), changes[2].effect.as_str()), ("after a restart of api, gateway", "at once"));
+        assert_eq!(
+            (changes[0].effect.as_str(), changes[2].effect.as_str()),
+            ("after a restart of api, gateway", "at once")
+        );
         assert_eq!(daemons_to_restart(&all, None).into_iter().collect::<Vec<_>>(), ["api", "gateway"]);
-        let old = pb::InstanceStatus { name: "gateway@0".into(), pending_restart: vec!["configuration".into()], ..Default::default() };
+        let old = pb::InstanceStatus {
+            name: "gateway@0".into(),
+            pending_restart: vec!["configuration".into()],
+            ..Default::default()
+        };
         let status = pb::Snapshot { instances: vec![old], ..Default::default() };
         assert_eq!(daemons_to_restart(&all[1..], Some(&status)).into_iter().collect::<Vec<_>>(), ["api", "gateway"]);
     }

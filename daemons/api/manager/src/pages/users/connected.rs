@@ -16,8 +16,14 @@ pub struct ConnectedUser {
     pub conns: Vec<Connection>,
 }
 
-/// Returns the first users after `after` whose uid begins with `prefix`, and whether there are more. `None`: a gateway does not answer.
-pub(super) async fn list_users(monitor: &dyn Monitor, prefix: &str, after: &str, users_max: usize) -> Option<(Vec<ConnectedUser>, bool)> {
+/// Returns the first users after `after` whose uid begins with `prefix`, and whether there are more. `None`: a gateway
+/// does not answer.
+pub(super) async fn list_users(
+    monitor: &dyn Monitor,
+    prefix: &str,
+    after: &str,
+    users_max: usize,
+) -> Option<(Vec<ConnectedUser>, bool)> {
     let limit = u32::try_from(CONNECTIONS_MAX).unwrap_or(u32::MAX);
     let sort = SortBy::Uid.into();
     let prefix = prefix.to_owned();
@@ -60,7 +66,9 @@ mod tests {
     use super::*;
 
     fn conns(uids: &[(&str, u64)]) -> Vec<Connection> {
-        uids.iter().map(|(uid, conn)| Connection { uid: (*uid).to_owned(), conn: *conn, ..Connection::default() }).collect()
+        uids.iter()
+            .map(|(uid, conn)| Connection { uid: (*uid).to_owned(), conn: *conn, ..Connection::default() })
+            .collect()
     }
 
     fn conn_counts((users, has_more): (Vec<ConnectedUser>, bool)) -> (Vec<(String, usize)>, bool) {
@@ -70,7 +78,8 @@ mod tests {
     #[test]
     fn page_never_splits_a_users_connections() {
         let mixed = conns(&[("ben", 1), ("ann", 4), ("ben", 3), ("carla", 2)]);
-        let expected = |users: &[(&str, usize)]| users.iter().map(|(uid, count)| ((*uid).to_owned(), *count)).collect::<Vec<_>>();
+        let expected =
+            |users: &[(&str, usize)]| users.iter().map(|(uid, count)| ((*uid).to_owned(), *count)).collect::<Vec<_>>();
         assert_eq!(conn_counts(group_by_uid(mixed.clone(), 2)), (expected(&[("ann", 1), ("ben", 2)]), true));
         assert_eq!(conn_counts(group_by_uid(mixed, 3)), (expected(&[("ann", 1), ("ben", 2), ("carla", 1)]), false));
         let mut many: Vec<(&str, u64)> = (0..99).map(|conn| ("ann", conn)).collect();

@@ -23,8 +23,11 @@ texts! {
     conns_idle = "Quiet for", "静默";
     conns_pending = "Waiting", "等待";
     conns_sort = "Sort by this", "按此排序";
-    conns_legend = "Sent and received: messages of the app since its login. Waiting: what the app has not taken yet. At 8 MB the connection is closed.", "已发、已收：客户端登录以来的消息。等待：客户端尚未接收的数据，达到 8 MB 时关闭连接。";
-    conns_depth_limit = "Only the first 10,000 can be listed: choose another order, or find the user by name.", "仅能列出前 10,000 个：请更换排序，或按名称查找用户。";
+    conns_legend = "Sent and received: messages of the app since its login. Waiting: what the app has not taken yet. \
+        At 8 MB the connection is closed.",
+        "已发、已收：客户端登录以来的消息。等待：客户端尚未接收的数据，达到 8 MB 时关闭连接。";
+    conns_depth_limit = "Only the first 10,000 can be listed: choose another order, or find the user by name.",
+        "仅能列出前 10,000 个：请更换排序，或按名称查找用户。";
 }
 
 /// Columns for sorting, with their names in URLs. `true`: descending, so `since` begins with the latest login.
@@ -96,7 +99,8 @@ impl ConnectionRow {
 pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let t = ctx.t;
     let requested = ctx.query_param("sort");
-    let (sort_name, sort, descending) = SORT_COLUMNS.into_iter().find(|(name, ..)| *name == requested).unwrap_or(SORT_COLUMNS[0]);
+    let (sort_name, sort, descending) =
+        SORT_COLUMNS.into_iter().find(|(name, ..)| *name == requested).unwrap_or(SORT_COLUMNS[0]);
     let offset: u32 = ctx.query_param("from").parse().unwrap_or(0).min(CONNECTIONS_OFFSET_MAX - PAGE_ROWS);
     let limit = if ctx.should_render("list") { offset + PAGE_ROWS + 1 } else { 0 };
     let request = ConnectionsRequest { sort: sort.into(), descending, limit, ..ConnectionsRequest::default() };

@@ -23,7 +23,9 @@ use wk_types::{ChannelType, InstanceName, SYSTEM_UID};
 
 use super::forms::Dialog;
 use super::refused_logins::{self, RECENT_MS, newest_first, worker_warnings};
-use super::{Lang, PageContext, Pages, PathSegment, connected, device_name, inline_name, path, peer_host, texts, user_url};
+use super::{
+    Lang, PageContext, Pages, PathSegment, connected, device_name, inline_name, path, peer_host, texts, user_url,
+};
 use crate::pages::context::datetime_html;
 use crate::pages::restrictions::describe_restriction;
 
@@ -42,10 +44,13 @@ texts! {
     profile_see_proof = "see the proof", "查看证明";
     profile_see_erasure = "See how far it is", "查看进度";
     profile_presence_unknown(name) = "Whether {name} is online is not known now", "暂时无法得知 {name} 是否在线";
-    profile_ban_details(details) = "No login is accepted: {details}. Messages are kept.", "无法登录：{details}。消息会保留。";
-    profile_mute_details(details) = "Every message of this user is refused: {details}.", "该用户的所有消息都会被拒绝：{details}。";
+    profile_ban_details(details) = "No login is accepted: {details}. Messages are kept.",
+        "无法登录：{details}。消息会保留。";
+    profile_mute_details(details) = "Every message of this user is refused: {details}.",
+        "该用户的所有消息都会被拒绝：{details}。";
     profile_is_system = "A system account: it may write to every channel.", "系统账号：可向所有频道发送消息。";
-    profile_deny_list(count) = "Does not take messages of {count} users (deny list).", "不接收 {count} 个用户的消息（黑名单）。";
+    profile_deny_list(count) = "Does not take messages of {count} users (deny list).",
+        "不接收 {count} 个用户的消息（黑名单）。";
     profile_allow_list(count) = "{count} users are on the allow list.", "白名单中有 {count} 个用户。";
     profile_no_conns = "Not connected.", "未连接。";
     profile_main_device = "main device", "主设备";
@@ -62,7 +67,8 @@ texts! {
     profile_tokens = "Tokens", "令牌";
     profile_token_set = "set", "设置于";
     profile_token_removed = "signed out", "登出于";
-    profile_no_tokens = "None is set. Apps need one where tokenAuthOn is true.", "未设置。仅在 tokenAuthOn 为 true 时需要。";
+    profile_no_tokens = "None is set. Apps need one where tokenAuthOn is true.",
+        "未设置。仅在 tokenAuthOn 为 true 时需要。";
     profile_remove_token = "Remove…", "移除…";
     profile_messages = "Messages of this user", "此用户的消息";
     profile_conversations = "Conversations", "会话";
@@ -71,7 +77,9 @@ texts! {
     profile_all_read = "all read", "全部已读";
     profile_denied = "may not write here: on the deny list", "不能在此发言：在黑名单中";
     profile_newest_only(count) = "The {count} with the newest messages are shown.", "显示最新的 {count} 个会话。";
-    profile_cluster_down = "The cluster does not answer: tokens, lists and conversations are missing here. This page goes on by itself.", "cluster 没有响应：此处缺少令牌、名单和会话。页面会自动恢复。";
+    profile_cluster_down =
+        "The cluster does not answer: tokens, lists and conversations are missing here. This page goes on by itself.",
+        "cluster 没有响应：此处缺少令牌、名单和会话。页面会自动恢复。";
     ban_button = "Ban…", "封禁…";
     unban_button = "Lift the ban…", "解除封禁…";
     mute_button = "Mute…", "禁言…";
@@ -143,13 +151,21 @@ enum UserStatus {
 impl UserData {
     fn status(&self, now_ms: i64) -> UserStatus {
         let is_recent = |refused: &RefusedLogin| refused.last_ms > now_ms - RECENT_MS;
-        let is_blank = |stored: &StoredUser| stored.info.is_none() && !stored.has_row && stored.tokens.is_empty() && !stored.is_system;
+        let is_blank = |stored: &StoredUser| {
+            stored.info.is_none() && !stored.has_row && stored.tokens.is_empty() && !stored.is_system
+        };
         match &self.conns {
-            _ if self.stored.as_ref().and_then(|stored| stored.info.as_ref()).is_some_and(|info| info.ban) => UserStatus::Banned,
+            _ if self.stored.as_ref().and_then(|stored| stored.info.as_ref()).is_some_and(|info| info.ban) => {
+                UserStatus::Banned
+            }
             None => UserStatus::PresenceUnknown,
             Some(conns) if !conns.is_empty() => UserStatus::Online,
             Some(_) if self.refused.first().is_some_and(is_recent) => UserStatus::LoginRefused,
-            Some(_) if self.stored.as_ref().is_some_and(is_blank) && self.conversations.is_some() && !self.has_conversations => {
+            Some(_)
+                if self.stored.as_ref().is_some_and(is_blank)
+                    && self.conversations.is_some()
+                    && !self.has_conversations =>
+            {
                 UserStatus::NotFound
             }
             Some(_) => UserStatus::Offline,
@@ -159,11 +175,15 @@ impl UserData {
 
 /// Waits for an answer, at most for [`PAGE_DEADLINE`].
 async fn with_timeout<T>(call: impl Future<Output = Result<T, NodeError>>) -> Option<T> {
-    timeout(PAGE_DEADLINE, call).await.ok()?.inspect_err(|err| tracing::debug!(%err, "a part of a page is missing")).ok()
+    timeout(PAGE_DEADLINE, call)
+        .await
+        .ok()?
+        .inspect_err(|err| tracing::debug!(%err, "a part of a page is missing"))
+        .ok()
 }
 
-/// Returns the connections of a user, and whether they come from a gateway. A gateway of an earlier release cannot list them. In that case they come
-/// from the user's worker, without details.
+/// Returns the connections of a user, and whether they come from a gateway. A gateway of an earlier release cannot list
+/// them. In that case they come from the user's worker, without details.
 async fn load_connections(pages: &Pages, uid: &str) -> (Option<Vec<Connection>>, bool) {
     let from_gateway = connected::user_connections(&*pages.monitor, uid).await;
     if from_gateway.is_some() {
@@ -184,7 +204,9 @@ async fn load_user(pages: &Pages, uid: &str, with_conversations: bool) -> UserDa
     let conns = timeout(PAGE_DEADLINE, load_connections(pages, uid));
     let conversations = async {
         if with_conversations {
-            return load_conversations(pages, uid).await.map(|conversations| (!conversations.is_empty(), conversations));
+            return load_conversations(pages, uid)
+                .await
+                .map(|conversations| (!conversations.is_empty(), conversations));
         }
         Ok((!pages.node.conversations(uid, None, 1).await?.conversations.is_empty(), Vec::new()))
     };
@@ -213,7 +235,10 @@ async fn load_stored(pages: &Pages, uid: &str) -> Result<StoredUser, NodeError> 
     let target = ChannelTarget::new_unvalidated(uid, ChannelType::PERSON.0);
     let count = |list| Of::Count(target.list_key(list));
     let row = cluster::RowKey { table: cluster::Table::User.into(), id: uid.to_owned(), sub: 0 };
-    let system = cluster::MemberKey { list: Some(ChannelTarget::GLOBAL.list_key(cluster::List::SystemUids)), member: uid.to_owned() };
+    let system = cluster::MemberKey {
+        list: Some(ChannelTarget::GLOBAL.list_key(cluster::List::SystemUids)),
+        member: uid.to_owned(),
+    };
     let lookups = [Of::Row(row), Of::Contains(system), count(cluster::List::Deny), count(cluster::List::Allow)];
     let queries = lookups.into_iter().map(|lookups| cluster::Query { of: Some(lookups) }).collect();
     let (found, info, tokens) =
@@ -243,8 +268,11 @@ async fn load_conversations(pages: &Pages, uid: &str) -> Result<Vec<Conversation
         _ => (entry.channel.id.to_string(), entry.channel.id.to_string()),
     };
     let denied = |entry: &conversations::ConversationEntry| {
-        let list = ChannelTarget::new_unvalidated(&owner_and_title(entry).0, entry.channel.kind.0).list_key(cluster::List::Deny);
-        cluster::Query { of: Some(cluster::query::Of::Contains(cluster::MemberKey { list: Some(list), member: uid.to_owned() })) }
+        let list = ChannelTarget::new_unvalidated(&owner_and_title(entry).0, entry.channel.kind.0)
+            .list_key(cluster::List::Deny);
+        cluster::Query {
+            of: Some(cluster::query::Of::Contains(cluster::MemberKey { list: Some(list), member: uid.to_owned() })),
+        }
     };
     let denied = lookup_all(&*pages.node, entries.iter().map(denied).collect()).await?;
     let to_row = |(entry, denied): (&conversations::ConversationEntry, cluster::Answer)| ConversationRow {
@@ -317,14 +345,20 @@ struct UserPage<'a> {
     dialog: Option<Dialog>,
 }
 
-pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext, Path(PathSegment(uid)): Path<PathSegment>) -> Response {
+pub(super) async fn show(
+    State(pages): State<Pages>,
+    ctx: PageContext,
+    Path(PathSegment(uid)): Path<PathSegment>,
+) -> Response {
     let (t, now_ms) = (ctx.t, unix_ms());
-    let (data, proof) = join!(load_user(&pages, &uid, !ctx.is_part_requested("all")), pages.erasures.report(&uid, Duration::ZERO));
+    let (data, proof) =
+        join!(load_user(&pages, &uid, !ctx.is_part_requested("all")), pages.erasures.report(&uid, Duration::ZERO));
     let is_erasing = proof.asked > 0 && !proof.done;
     let status = if is_erasing { UserStatus::Erasing } else { data.status(now_ms) };
     let mut warnings = worker_warnings(t, &data.unresponsive_workers);
     warnings.extend(data.gateway_down.then(|| t.gateway_unresponsive().to_owned()));
-    warnings.extend((data.stored.is_none() || data.conversations.is_none()).then(|| t.profile_cluster_down().to_owned()));
+    warnings
+        .extend((data.stored.is_none() || data.conversations.is_none()).then(|| t.profile_cluster_down().to_owned()));
     let conns = data.conns.unwrap_or_default();
     let stored = data.stored.unwrap_or_default();
     let info = stored.info.clone().unwrap_or_default();
@@ -354,7 +388,11 @@ pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext, Path(Path
             .take(REFUSED_LOGINS_MAX as usize)
             .map(|logout| (logout.at_ms, device_name(t, logout.device_flag), describe_logout(t, logout.cause())))
             .collect(),
-        refused: data.refused.into_iter().map(|refused| refused_logins::RefusedRow::for_user_page(t, refused)).collect(),
+        refused: data
+            .refused
+            .into_iter()
+            .map(|refused| refused_logins::RefusedRow::for_user_page(t, refused))
+            .collect(),
         conversations: data.conversations.unwrap_or_default(),
         is_banned: info.ban,
         is_muted: info.send_ban,
@@ -390,8 +428,9 @@ fn describe_logout(t: Lang, cause: LogoutCause) -> &'static str {
 
 /// Describes further properties of the user as sentences.
 fn user_facts(t: Lang, stored: &StoredUser, info: &cluster::ChannelInfoRow, now_ms: i64) -> Vec<String> {
-    let describe =
-        |kind, restriction: &Option<cluster::Bar>| describe_restriction(t, kind, &restriction.clone().unwrap_or_default(), now_ms);
+    let describe = |kind, restriction: &Option<cluster::Bar>| {
+        describe_restriction(t, kind, &restriction.clone().unwrap_or_default(), now_ms)
+    };
     let mut facts = Vec::new();
     facts.extend(info.ban.then(|| t.profile_ban_details(describe(Kind::Ban, &info.banned))));
     facts.extend(info.send_ban.then(|| t.profile_mute_details(describe(Kind::Mute, &info.muted))));
@@ -409,17 +448,28 @@ mod tests {
     fn status_follows_ban_presence_and_refusals() {
         let now_ms = 2 * RECENT_MS;
         let refused = |last_ms| vec![RefusedLogin { last_ms, ..RefusedLogin::default() }];
-        let blank =
-            || UserData { conns: Some(vec![]), stored: Some(StoredUser::default()), conversations: Some(vec![]), ..UserData::default() };
+        let blank = || UserData {
+            conns: Some(vec![]),
+            stored: Some(StoredUser::default()),
+            conversations: Some(vec![]),
+            ..UserData::default()
+        };
         assert_eq!(blank().status(now_ms), UserStatus::NotFound);
         assert_eq!(UserData { refused: refused(now_ms - 5), ..blank() }.status(now_ms), UserStatus::LoginRefused);
         let registered = || Some(StoredUser { has_row: true, ..StoredUser::default() });
-        assert_eq!(UserData { refused: refused(1), stored: registered(), ..blank() }.status(now_ms), UserStatus::Offline);
+        assert_eq!(
+            UserData { refused: refused(1), stored: registered(), ..blank() }.status(now_ms),
+            UserStatus::Offline
+        );
         let online = || Some(vec![Connection::default()]);
-        assert_eq!(UserData { refused: refused(now_ms), conns: online(), ..blank() }.status(now_ms), UserStatus::Online);
+        assert_eq!(
+            UserData { refused: refused(now_ms), conns: online(), ..blank() }.status(now_ms),
+            UserStatus::Online
+        );
         let info = Some(cluster::ChannelInfoRow { ban: true, ..Default::default() });
         assert_eq!(
-            UserData { stored: Some(StoredUser { info, ..StoredUser::default() }), conns: online(), ..blank() }.status(now_ms),
+            UserData { stored: Some(StoredUser { info, ..StoredUser::default() }), conns: online(), ..blank() }
+                .status(now_ms),
             UserStatus::Banned
         );
         assert_eq!(UserData { conns: None, ..blank() }.status(now_ms), UserStatus::PresenceUnknown);
@@ -437,7 +487,10 @@ mod tests {
         let stored = StoredUser { is_system: true, deny_list_len: 3, ..StoredUser::default() };
         let info = cluster::ChannelInfoRow { send_ban: true, ..Default::default() };
         let sentences = user_facts(t, &stored, &info, 0);
-        assert!(sentences.len() == 3 && sentences[2] == "Does not take messages of 3 users (deny list).", "{sentences:?}");
+        assert!(
+            sentences.len() == 3 && sentences[2] == "Does not take messages of 3 users (deny list).",
+            "{sentences:?}"
+        );
         assert!(user_facts(t, &StoredUser::default(), &cluster::ChannelInfoRow::default(), 0).is_empty());
     }
 }

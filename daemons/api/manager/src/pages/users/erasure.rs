@@ -19,7 +19,8 @@ use crate::pages::not_found;
 texts! {
     erasure_done(name) = "{name} is erased", "{name} 已清除";
     erasure_running(name) = "{name} is being erased", "正在清除 {name}";
-    erasure_continues = "You may leave this page: the erasure continues, even after a restart.", "可离开此页面；即使重启也会继续。";
+    erasure_continues = "You may leave this page: the erasure continues, even after a restart.",
+        "可离开此页面；即使重启也会继续。";
     erasure_not_requested(name) = "Nobody has asked to erase {name}", "没有 {name} 的清除记录";
     erasure_started(name) = "{name} is being erased.", "正在清除 {name}。";
     erasure_name_mismatch = "Nothing was erased: this is not the name.", "未清除：名称不一致。";
@@ -28,20 +29,28 @@ texts! {
     retained_heading = "What stays", "保留内容";
     erasure_save_proof = "Save the proof", "保存证明";
     erasure_back_to_user = "To the page of the user", "返回用户页面";
-    erased_messages(count, channels) = "Messages: {count}, in channels: {channels}", "消息：{count} 条，涉及 {channels} 个频道";
+    erased_messages(count, channels) = "Messages: {count}, in channels: {channels}",
+        "消息：{count} 条，涉及 {channels} 个频道";
     erased_lists(count) = "Entries in member lists and allow lists: {count}", "成员、白名单中的记录：{count} 处";
     erased_devices(count) = "Devices with their tokens: {count}", "设备及其令牌：{count} 个";
     erased_positions(count) = "Conversations, with what was read in them: {count}", "会话及其已读位置：{count} 个";
-    erasure_interrupted = "The node was restarted meanwhile: data erased just before the restart is not counted.", "期间节点曾重启：重启前最后删除的内容未计入。";
-    retained_others = "Messages that others wrote to this person stay available to their senders.", "其他人发给该用户的消息，供他们查看。";
+    erasure_interrupted = "The node was restarted meanwhile: data erased just before the restart is not counted.",
+        "期间节点曾重启：重启前最后删除的内容未计入。";
+    retained_others = "Messages that others wrote to this person stay available to their senders.",
+        "其他人发给该用户的消息，供他们查看。";
     retained_restriction = "The ban or mute, with the name.", "封禁或禁言记录及用户名。";
-    retained_deny_lists = "The name on deny lists, so that an erasure does not lift a block.", "黑名单中的用户名，以免借此解除屏蔽。";
+    retained_deny_lists = "The name on deny lists, so that an erasure does not lift a block.",
+        "黑名单中的用户名，以免借此解除屏蔽。";
     retained_audit_log = "This proof, logs, and “Who did what”, with the name.", "本证明、日志和“操作记录”中的用户名。";
     retained_backups(time) = "Every backup from before {time} UTC.", "{time} UTC 之前的所有备份。";
-    retained_last_backup(time) = "The newest known backup is from {time} UTC. If you restore a backup, erase this person again.", "已知最新的备份时间为 {time} UTC。恢复该备份后请重新清除此用户。";
-    retained_elsewhere = "What clients, webhooks and plugins have kept themselves.", "客户端、Webhook 和插件自行保存的内容。";
+    retained_last_backup(time) =
+        "The newest known backup is from {time} UTC. If you restore a backup, erase this person again.",
+        "已知最新的备份时间为 {time} UTC。恢复该备份后请重新清除此用户。";
+    retained_elsewhere = "What clients, webhooks and plugins have kept themselves.",
+        "客户端、Webhook 和插件自行保存的内容。";
     proof_title(name, node) = "Erased: {name}, node {node}", "已清除：{name}，节点 {node}";
-    proof_times(requested, finished) = "Asked for {requested} UTC, done {finished} UTC", "请求时间 {requested} UTC，完成时间 {finished} UTC";
+    proof_times(requested, finished) = "Asked for {requested} UTC, done {finished} UTC",
+        "请求时间 {requested} UTC，完成时间 {finished} UTC";
 }
 
 /// Lists the deleted data as sentences.
@@ -78,7 +87,11 @@ struct ErasurePage<'a> {
     proof: Option<Erased>,
 }
 
-pub(super) async fn start(State(pages): State<Pages>, Path(PathSegment(uid)): Path<PathSegment>, form: PostedForm) -> Response {
+pub(super) async fn start(
+    State(pages): State<Pages>,
+    Path(PathSegment(uid)): Path<PathSegment>,
+    form: PostedForm,
+) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_USERS) {
         return refusal;
     }
@@ -94,7 +107,11 @@ pub(super) async fn start(State(pages): State<Pages>, Path(PathSegment(uid)): Pa
     }
 }
 
-pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext, Path(PathSegment(uid)): Path<PathSegment>) -> Response {
+pub(super) async fn show(
+    State(pages): State<Pages>,
+    ctx: PageContext,
+    Path(PathSegment(uid)): Path<PathSegment>,
+) -> Response {
     let (t, proof) = (ctx.t, Some(pages.erasures.report(&uid, Duration::ZERO).await).filter(|proof| proof.asked > 0));
     let heading = match &proof {
         None => t.erasure_not_requested(inline_name(&uid)),
@@ -106,13 +123,18 @@ pub(super) async fn show(State(pages): State<Pages>, ctx: PageContext, Path(Path
     if page.proof.is_none() { ctx.with_not_found(response) } else { response }
 }
 
-pub(super) async fn download_proof(State(pages): State<Pages>, ctx: PageContext, Path(PathSegment(uid)): Path<PathSegment>) -> Response {
+pub(super) async fn download_proof(
+    State(pages): State<Pages>,
+    ctx: PageContext,
+    Path(PathSegment(uid)): Path<PathSegment>,
+) -> Response {
     let proof = pages.erasures.report(&uid, Duration::ZERO).await;
     if !proof.done {
         return not_found(ctx).await;
     }
     let disposition = format!("attachment; filename=\"wukongim-{}-erased.txt\"", ctx.serving_node);
-    let headers = [(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned()), (header::CONTENT_DISPOSITION, disposition)];
+    let headers =
+        [(header::CONTENT_TYPE, "text/plain; charset=utf-8".to_owned()), (header::CONTENT_DISPOSITION, disposition)];
     (headers, proof_text(ctx.t, ctx.serving_node, &proof)).into_response()
 }
 
@@ -123,7 +145,9 @@ fn proof_text(t: Lang, node: u16, proof: &Erased) -> String {
     };
     let times = t.proof_times(format_minute(proof.asked * 1000), format_minute(proof.finished * 1000));
     let header = format!("\u{feff}{}\r\n{times}\r\n", t.proof_title(inline_name(&proof.uid), node));
-    header + &section(t.erased_heading(), erased_items(t, proof)) + &section(t.retained_heading(), retained_items(t, proof))
+    header
+        + &section(t.erased_heading(), erased_items(t, proof))
+        + &section(t.retained_heading(), retained_items(t, proof))
 }
 
 #[cfg(test)]
@@ -132,10 +156,26 @@ mod tests {
 
     #[test]
     fn proof_lists_erased_and_retained_data() {
-        let proof = Erased { uid: "ann".into(), done: true, finished: 90_000, messages: 1_234, last_backup: 60, ..Erased::default() };
+        let proof = Erased {
+            uid: "ann".into(),
+            done: true,
+            finished: 90_000,
+            messages: 1_234,
+            last_backup: 60,
+            ..Erased::default()
+        };
         let text = proof_text(Lang::English, 7, &proof);
-        assert!(text.starts_with("\u{feff}Erased: ann, node 7\r\n") && text.contains("- Messages: 1,234, in channels: 0\r\n"), "{text}");
-        assert!(text.contains("before 1970-01-02 01:00 UTC") && text.contains("1970-01-01 00:01") && !text.contains("The ban"), "{text}");
+        assert!(
+            text.starts_with("\u{feff}Erased: ann, node 7\r\n")
+                && text.contains("- Messages: 1,234, in channels: 0\r\n"),
+            "{text}"
+        );
+        assert!(
+            text.contains("before 1970-01-02 01:00 UTC")
+                && text.contains("1970-01-01 00:01")
+                && !text.contains("The ban"),
+            "{text}"
+        );
         assert!(retained_items(Lang::Chinese, &Erased { barred: true, ..proof }).len() == 7);
     }
 }

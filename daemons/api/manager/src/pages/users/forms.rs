@@ -1,5 +1,5 @@
-//! Actions of operators on a user: disconnect, ban, mute, send a message. A confirmation dialog explains the effect of each on the user's
-//! apps.
+//! Actions of operators on a user: disconnect, ban, mute, send a message. A confirmation dialog explains the effect of
+//! each on the user's apps.
 
 use std::collections::BTreeSet;
 
@@ -25,21 +25,28 @@ use crate::pages::restrictions::parse_restriction;
 texts! {
     kick_one_title(name, device) = "Kick {device} of {name}?", "踢出 {name} 的 {device}？";
     kick_all_title(name) = "Kick {name} from all devices?", "将 {name} 从所有设备踢出？";
-    kick_help = "The app is told that the server has signed it out, and is disconnected after 2 s. It may log in again with the same token.", "应用会收到“已被服务器登出”的通知，2 秒后断开。可使用同一令牌重新登录。";
-    kick_tokens = "Also remove the token: it cannot log in until your backend sets a new one", "同时移除令牌：业务后端设置新令牌前无法登录";
+    kick_help = "The app is told that the server has signed it out, and is disconnected after 2 s. It may log in again \
+        with the same token.", "应用会收到“已被服务器登出”的通知，2 秒后断开。可使用同一令牌重新登录。";
+    kick_tokens = "Also remove the token: it cannot log in until your backend sets a new one",
+        "同时移除令牌：业务后端设置新令牌前无法登录";
     kick_submit = "Kick", "踢出";
     kick_done(name, device) = "{name}, {device} was kicked.", "已踢出 {name}，{device}。";
     kick_all_done(name) = "{name} was kicked from all devices.", "已将 {name} 从所有设备踢出。";
     kick_already_offline(name) = "Nothing was done: {name} was disconnected already.", "未执行操作：{name} 已断开。";
     token_title(name, device) = "Remove the token of {name} for {device}?", "移除 {name} 的 {device} 令牌？";
-    token_help = "Its connections are closed, and it cannot log in until your backend sets a new token.", "相关连接会关闭，业务后端设置新令牌前无法登录。";
+    token_help = "Its connections are closed, and it cannot log in until your backend sets a new token.",
+        "相关连接会关闭，业务后端设置新令牌前无法登录。";
     token_submit = "Remove", "移除";
     token_done(name, device) = "The token of {name} for {device} was removed.", "已移除 {name} 的 {device} 令牌。";
     ban_title(name) = "Ban {name}?", "封禁 {name}？";
-    ban_help = "All devices are disconnected and cannot log in until the ban is over. Messages are kept, and others may still write to this user.", "所有设备会断开，封禁结束前无法登录。消息会保留，其他人仍可向其发送消息。";
+    ban_help = "All devices are disconnected and cannot log in until the ban is over. Messages are kept, and others \
+        may still write to this user.", "所有设备会断开，封禁结束前无法登录。消息会保留，其他人仍可向其发送消息。";
     ban_submit = "Ban", "封禁";
     erase_title(name) = "Erase {name} for good?", "永久清除 {name}？";
-    erase_help = "This deletes all messages, tokens, list entries and read positions of this user. Others keep what they wrote. Backups keep everything that was there when they were made. Nothing brings it back.", "该用户的所有消息、令牌、名单记录和已读位置都会被删除。其他人保留自己发送的消息，备份保留其创建时的全部内容。此操作无法撤销。";
+    erase_help = "This deletes all messages, tokens, list entries and read positions of this user. Others keep what \
+        they wrote. Backups keep everything that was there when they were made. Nothing brings it back.",
+        "该用户的所有消息、令牌、名单记录和已读位置都会被删除。其他人保留自己发送的消息，\
+             备份保留其创建时的全部内容。此操作无法撤销。";
     erase_confirm(name) = "To confirm, type {name}", "请输入 {name} 以确认";
     erase_submit = "Erase", "清除";
     ban_done(name) = "{name} is banned.", "已封禁 {name}。";
@@ -48,22 +55,27 @@ texts! {
     unban_submit = "Lift the ban", "解除封禁";
     unban_done(name) = "{name} may log in again.", "{name} 可重新登录。";
     mute_title(name) = "Mute {name}?", "禁言 {name}？";
-    mute_help = "This user stays online and reads, but every message it sends is refused, in all channels.", "该用户保持在线并可阅读，但在所有频道发送的消息都会被拒绝。";
+    mute_help = "This user stays online and reads, but every message it sends is refused, in all channels.",
+        "该用户保持在线并可阅读，但在所有频道发送的消息都会被拒绝。";
     mute_submit = "Mute", "禁言";
     mute_done(name) = "{name} is muted.", "已禁言 {name}。";
     unmute_title(name) = "Let {name} speak again?", "解除 {name} 的禁言？";
-    unmute_help = "Messages of this user are accepted again, in channels where the user may write.", "该用户可在有权限的频道重新发言。";
+    unmute_help = "Messages of this user are accepted again, in channels where the user may write.",
+        "该用户可在有权限的频道重新发言。";
     unmute_submit = "Let speak", "解除禁言";
     unmute_done(name) = "{name} may speak again.", "{name} 可重新发言。";
     send_title(name) = "Send a message to {name}", "向 {name} 发送消息";
-    send_help = "The app shows it in the conversation with the sender. It is stored, and waits while the user is offline.", "应用会在与发送者的会话中显示。消息会存储，用户离线时等待送达。";
+    send_help =
+        "The app shows it in the conversation with the sender. It is stored, and waits while the user is offline.",
+        "应用会在与发送者的会话中显示。消息会存储，用户离线时等待送达。";
     send_text = "Text", "文本";
     send_from = "Sender: the system account, or any uid", "发送者：系统账号或任意 uid";
     send_submit = "Send", "发送";
     send_done(name) = "The message to {name} was sent.", "已向 {name} 发送消息。";
     send_empty = "Nothing was sent: the text was empty.", "未发送：文本为空。";
     send_failed(reason) = "The message was not sent: {reason}.", "消息未发送：{reason}。";
-    action_failed = "This was not done, or only in part: a process does not answer. Look at Processes, and try again.", "未完成或仅部分完成：有进程没有响应。请查看“进程”后重试。";
+    action_failed = "This was not done, or only in part: a process does not answer. Look at Processes, and try again.",
+        "未完成或仅部分完成：有进程没有响应。请查看“进程”后重试。";
 }
 
 /// The confirmation dialog for an action.
@@ -90,7 +102,9 @@ impl Dialog {
     pub(super) fn from_query(ctx: &PageContext, uid: &str, conns: &[Connection]) -> Option<Self> {
         let (t, dialog) = (ctx.t, ctx.query_param("ask"));
         ctx.can_change(RESOURCE_USERS)
-            .then(|| Self::new(t, &dialog, &inline_name(uid), conns, &ctx.query_param("conn"), &ctx.query_param("flag")))
+            .then(|| {
+                Self::new(t, &dialog, &inline_name(uid), conns, &ctx.query_param("conn"), &ctx.query_param("flag"))
+            })
             .flatten()
     }
 
@@ -111,16 +125,33 @@ impl Dialog {
             }
             "token" => {
                 let title = t.token_title(name, device_name(t, flag.parse().ok()?));
-                Self { action: "kick", fields: vec![("flag", flag.to_owned())], ..plain(title, t.token_help(), t.token_submit()) }
+                Self {
+                    action: "kick",
+                    fields: vec![("flag", flag.to_owned())],
+                    ..plain(title, t.token_help(), t.token_submit())
+                }
             }
-            "ban" => Self { has_reason_fields: true, ..with_rule(plain(t.ban_title(name), t.ban_help(), t.ban_submit())) },
+            "ban" => {
+                Self { has_reason_fields: true, ..with_rule(plain(t.ban_title(name), t.ban_help(), t.ban_submit())) }
+            }
             "unban" => with_rule(plain(t.unban_title(name), t.unban_help(), t.unban_submit())),
-            "mute" => Self { has_reason_fields: true, ..with_rule(plain(t.mute_title(name), t.mute_help(), t.mute_submit())) },
+            "mute" => {
+                Self { has_reason_fields: true, ..with_rule(plain(t.mute_title(name), t.mute_help(), t.mute_submit())) }
+            }
             "unmute" => with_rule(plain(t.unmute_title(name), t.unmute_help(), t.unmute_submit())),
-            "erase" => Self { action: "erase", needs_confirmation: true, ..plain(t.erase_title(name), t.erase_help(), t.erase_submit()) },
+            "erase" => Self {
+                action: "erase",
+                needs_confirmation: true,
+                ..plain(t.erase_title(name), t.erase_help(), t.erase_submit())
+            },
             "send" => {
                 let fields = vec![("number", sending::new_client_msg_no())];
-                Self { action: "send", fields, has_text_field: true, ..plain(t.send_title(name), t.send_help(), t.send_submit()) }
+                Self {
+                    action: "send",
+                    fields,
+                    has_text_field: true,
+                    ..plain(t.send_title(name), t.send_help(), t.send_submit())
+                }
             }
             _ => return None,
         })
@@ -137,15 +168,21 @@ fn finish(form: &PostedForm, action: &Action, result: Result<String, NodeError>)
 }
 
 /// Ends one connection, removes the token of a device type, or ends all connections.
-pub(super) async fn kick(State(pages): State<Pages>, Path(PathSegment(uid)): Path<PathSegment>, form: PostedForm) -> Response {
+pub(super) async fn kick(
+    State(pages): State<Pages>,
+    Path(PathSegment(uid)): Path<PathSegment>,
+    form: PostedForm,
+) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_USERS) {
         return refusal;
     }
     let user = (&*uid).into();
     match form.field("flag").parse::<u8>() {
-        Ok(flag) => {
-            finish(&form, &Action::LogOut { user, device: Device(flag.into()) }, remove_token(&pages, form.ctx.t, &uid, flag).await)
-        }
+        Ok(flag) => finish(
+            &form,
+            &Action::LogOut { user, device: Device(flag.into()) },
+            remove_token(&pages, form.ctx.t, &uid, flag).await,
+        ),
         Err(_) => finish(&form, &Action::Kick { user }, kick_conns(&pages, &form, &uid).await),
     }
 }
@@ -158,11 +195,13 @@ async fn remove_token(pages: &Pages, t: Lang, uid: &str, flag: u8) -> Result<Str
 async fn kick_conns(pages: &Pages, form: &PostedForm, uid: &str) -> Result<String, NodeError> {
     let (t, conn_id) = (form.ctx.t, form.field("conn"));
     let online = pages.node.online_conns(vec![uid.to_owned()]).await?;
-    let selected: Vec<OnlineConn> = online.into_iter().filter(|conn| conn_id.is_empty() || conn.conn.to_string() == conn_id).collect();
+    let selected: Vec<OnlineConn> =
+        online.into_iter().filter(|conn| conn_id.is_empty() || conn.conn.to_string() == conn_id).collect();
     if form.field("tokens") == "on" {
         // -1 stands for the usual device types, including devices that are offline.
         let all_devices = conn_id.is_empty().then_some(-1);
-        let flags: BTreeSet<i32> = selected.iter().filter_map(|conn| i32::try_from(conn.device_flag).ok()).chain(all_devices).collect();
+        let flags: BTreeSet<i32> =
+            selected.iter().filter_map(|conn| i32::try_from(conn.device_flag).ok()).chain(all_devices).collect();
         let quit = |device_flag| pages.node.sign_out(QuitRequest { uid: uid.to_owned(), device_flag });
         try_join_all(flags.into_iter().map(quit)).await?;
     } else {
@@ -177,7 +216,11 @@ async fn kick_conns(pages: &Pages, form: &PostedForm, uid: &str) -> Result<Strin
 }
 
 /// Bans or mutes a user, or lifts the ban or mute.
-pub(super) async fn ban(State(pages): State<Pages>, Path(PathSegment(uid)): Path<PathSegment>, form: PostedForm) -> Response {
+pub(super) async fn ban(
+    State(pages): State<Pages>,
+    Path(PathSegment(uid)): Path<PathSegment>,
+    form: PostedForm,
+) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_USERS) {
         return refusal;
     }
@@ -195,11 +238,19 @@ pub(super) async fn ban(State(pages): State<Pages>, Path(PathSegment(uid)): Path
         Ok(restriction) => restriction,
         Err(reason) => return form.finish(&action, &t.restriction_invalid(reason)),
     };
-    finish(&form, &action, restrictions::set(&*pages.node, &*pages.monitor, kind, &uid, restriction).await.map(|()| message))
+    finish(
+        &form,
+        &action,
+        restrictions::set(&*pages.node, &*pages.monitor, kind, &uid, restriction).await.map(|()| message),
+    )
 }
 
 /// Sends a text message to a user. Default sender: the system account.
-pub(super) async fn send(State(pages): State<Pages>, Path(PathSegment(uid)): Path<PathSegment>, form: PostedForm) -> Response {
+pub(super) async fn send(
+    State(pages): State<Pages>,
+    Path(PathSegment(uid)): Path<PathSegment>,
+    form: PostedForm,
+) -> Response {
     if let Some(refusal) = form.check_right(RESOURCE_USERS) {
         return refusal;
     }
@@ -207,7 +258,8 @@ pub(super) async fn send(State(pages): State<Pages>, Path(PathSegment(uid)): Pat
     let text = form.field("text").trim();
     let from = form.field("from").trim();
     let from = if from.is_empty() { SYSTEM_UID } else { from };
-    let action = Action::Send { channel: Channel { id: uid.clone(), r#type: ChannelType::PERSON.0 }, sender: from.into() };
+    let action =
+        Action::Send { channel: Channel { id: uid.clone(), r#type: ChannelType::PERSON.0 }, sender: from.into() };
     if text.is_empty() {
         return form.redirect_back(t.send_empty());
     }
@@ -224,7 +276,11 @@ pub(super) async fn send(State(pages): State<Pages>, Path(PathSegment(uid)): Pat
     };
     let message = match sending::send(&*pages.node, request).await {
         Ok(sent) => match sent.refusal_reason() {
-            Some(reason) => t.send_failed(describe_refusal(t, reason, RefusalContext { sender: from, channel: &uid, refused_by: "" })),
+            Some(reason) => t.send_failed(describe_refusal(
+                t,
+                reason,
+                RefusalContext { sender: from, channel: &uid, refused_by: "" },
+            )),
             None => t.send_done(inline_name(&uid)),
         },
         Err(err) => t.send_failed(err),
@@ -244,7 +300,9 @@ mod tests {
         assert_eq!(dialog("kick", "", "").unwrap().title, "Kick ann from all devices?");
         assert_eq!(dialog("kick", "8", "").unwrap().title, "Kick #8 of ann?");
         assert_eq!(dialog("token", "", "2").unwrap().title, "Remove the token of ann for PC?");
-        assert!(dialog("mute", "", "").unwrap().has_reason_fields && !dialog("unmute", "", "").unwrap().has_reason_fields);
+        assert!(
+            dialog("mute", "", "").unwrap().has_reason_fields && !dialog("unmute", "", "").unwrap().has_reason_fields
+        );
         assert_eq!(dialog("unban", "", "").unwrap().fields, [("rule", "unban".to_owned())]);
         assert_eq!((dialog("", "", ""), dialog("token", "", "x"), dialog("delete", "", "")), (None, None, None));
     }

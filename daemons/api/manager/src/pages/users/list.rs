@@ -28,7 +28,9 @@ texts! {
     users_show_all = "Everybody", "全部用户";
     all_users_title = "Everybody who is online or has a token", "在线或有令牌的全部用户";
     users_empty = "Nobody here", "没有结果";
-    user_search_help = "Search by the beginning of a uid (case-sensitive). This finds users who are connected, or for whom your backend has set a token. Other users have a page too: /web/users/UID.", "按 uid 开头查找，区分大小写；仅限在线用户和业务后端设置过令牌的用户。其他用户也有页面：/web/users/UID。";
+    user_search_help = "Search by the beginning of a uid (case-sensitive). This finds users who are connected, or for \
+        whom your backend has set a token. Other users have a page too: /web/users/UID.",
+        "按 uid 开头查找，区分大小写；仅限在线用户和业务后端设置过令牌的用户。其他用户也有页面：/web/users/UID。";
     users_empty_help = "A user appears here as soon as its app connects.", "客户端连接后，用户会出现在这里。";
 }
 
@@ -83,17 +85,26 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let (search, after) = (ctx.query_param("q"), ctx.query_param("after"));
     // A search includes users who are offline.
     let include_offline = !search.is_empty() || !ctx.query_param("all").is_empty();
-    let found = OptionFuture::from(ctx.should_render("list").then(|| read_users(monitor, include_offline, &search, &after)));
+    let found =
+        OptionFuture::from(ctx.should_render("list").then(|| read_users(monitor, include_offline, &search, &after)));
     // Only needed for the number of online users.
-    let login_stats = OptionFuture::from((!include_offline && ctx.should_render("top")).then(|| monitor.logins(LoginsRequest::default())));
+    let login_stats = OptionFuture::from(
+        (!include_offline && ctx.should_render("top")).then(|| monitor.logins(LoginsRequest::default())),
+    );
     let (found, login_stats) = join!(found, login_stats);
     let FoundUsers { users, has_more, gateway_down, cluster_down } = found.unwrap_or_default();
     let mut warnings = Vec::new();
     warnings.extend(gateway_down.then(|| t.gateway_unresponsive().to_owned()));
     warnings.extend(cluster_down.then(|| t.cluster_unresponsive().to_owned()));
-    let next = users.last().filter(|_| has_more).map(|user| next_page_url(&search, include_offline, &user.uid)).unwrap_or_default();
+    let next = users
+        .last()
+        .filter(|_| has_more)
+        .map(|user| next_page_url(&search, include_offline, &user.uid))
+        .unwrap_or_default();
     let online = login_stats.filter(|(_, unresponsive)| unresponsive.is_empty()).map(|(replies, _)| replies);
-    let online = online.filter(|replies| !replies.is_empty()).map(|replies| replies.iter().map(|reply| u64::from(reply.online)).sum());
+    let online = online
+        .filter(|replies| !replies.is_empty())
+        .map(|replies| replies.iter().map(|reply| u64::from(reply.online)).sum());
     let now_ms = unix_ms();
     let page = UserListPage {
         ctx,
@@ -174,7 +185,8 @@ mod tests {
 
     #[test]
     fn user_row_merges_all_connections() {
-        let conn = |device_flag, up_ms| Connection { device_flag, up_ms, peer: "192.0.2.1:5".into(), ..Connection::default() };
+        let conn =
+            |device_flag, up_ms| Connection { device_flag, up_ms, peer: "192.0.2.1:5".into(), ..Connection::default() };
         let user = ConnectedUser { uid: "a/b".into(), conns: vec![conn(2, 10), conn(0, 500), conn(2, 20)] };
         let row = UserRow::new(Lang::English, user, 1_500);
         assert_eq!((row.href.as_str(), row.since_ms, row.address.as_str()), ("/web/users/a%2Fb", 1_000, "192.0.2.1"));

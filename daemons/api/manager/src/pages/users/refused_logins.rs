@@ -23,7 +23,8 @@ texts! {
     refused_unknown = "Refused logins are not known now", "暂时无法得知被拒绝的登录";
     refused_one = "1 user could not log in during the last hour", "过去一小时有 1 个用户无法登录";
     refused_users(count) = "{count} users could not log in during the last hour", "过去一小时有 {count} 个用户无法登录";
-    refused_retention = "The last 1,024 are kept until the worker is restarted. Repetitions are counted.", "保留最近 1,024 条，直到 worker 重启。重复的会计数。";
+    refused_retention = "The last 1,024 are kept until the worker is restarted. Repetitions are counted.",
+        "保留最近 1,024 条，直到 worker 重启。重复的会计数。";
     refused_empty = "Every login was accepted", "所有登录均已接受";
     refused_times(count) = "{count} times", "{count} 次";
     refused_once = "once", "1 次";
@@ -38,17 +39,32 @@ texts! {
     login_error_no_key = "The app sent no key, but messages are encrypted here", "客户端未发送密钥，但此处启用了加密";
     login_error_not_checked = "The login could not be checked", "登录无法验证";
     login_error_other(code) = "Refused with reason {code}", "被拒绝，原因 {code}";
-    login_fix_no_token(flag) = "The app must send the token that your backend has set with POST /user/token, device_flag {flag}.", "客户端须发送业务后端通过 POST /user/token 设置的令牌，device_flag 为 {flag}。";
-    login_fix_token_unset(flag) = "Set one with POST /user/token, device_flag {flag}. Each type of device has its own; signing a device out removes it.", "请用 POST /user/token 设置，device_flag 为 {flag}。每种设备类型有各自的令牌；登出设备会移除令牌。";
-    login_fix_wrong_token(flag) = "The app has an old token, or the token of another type of device. Give it the newest, or set one with POST /user/token, device_flag {flag}.", "客户端使用了旧令牌或其他设备类型的令牌。请提供最新令牌，或用 POST /user/token 重新设置，device_flag 为 {flag}。";
+    login_fix_no_token(flag) =
+        "The app must send the token that your backend has set with POST /user/token, device_flag {flag}.",
+        "客户端须发送业务后端通过 POST /user/token 设置的令牌，device_flag 为 {flag}。";
+    login_fix_token_unset(flag) = "Set one with POST /user/token, device_flag {flag}. Each type of device has its own; \
+        signing a device out removes it.",
+        "请用 POST /user/token 设置，device_flag 为 {flag}。每种设备类型有各自的令牌；登出设备会移除令牌。";
+    login_fix_wrong_token(flag) = "The app has an old token, or the token of another type of device. Give it the \
+        newest, or set one with POST /user/token, device_flag {flag}.",
+        "客户端使用了旧令牌或其他设备类型的令牌。请提供最新令牌，或用 POST /user/token 重新设置，device_flag 为 \
+             {flag}。";
     login_fix_signed_token_because(cause) = "Cause: {cause}.", "原因：{cause}。";
-    login_fix_signed_token = "It has expired, was issued before the device was signed out, is for another user or type of device, or was signed with another secret than clients.secret. The app has to fetch a new one from your backend.", "令牌已过期、签发于设备登出之前、属于其他用户或设备类型，或签名密钥与 clients.secret 不同。客户端需要向您的后端获取新令牌。";
+    login_fix_signed_token = "It has expired, was issued before the device was signed out, is for another user or type \
+        of device, or was signed with another secret than clients.secret. The app has to fetch a new one from your \
+        backend.", "令牌已过期、签发于设备登出之前、属于其他用户或设备类型，或签名密钥与 clients.secret 不同。\
+            客户端需要向您的后端获取新令牌。";
     login_fix_manager_token = "It must send the value of managerToken.", "须发送 managerToken 的值。";
-    login_fix_bad_key = "The app is an unknown or outdated client: use a current SDK.", "不是已知客户端或版本过旧：请使用最新的 SDK。";
-    login_fix_banned = "Lift the ban on the page of the user, if it is no longer wanted.", "如不再需要封禁，请在用户页面解除。";
+    login_fix_bad_key = "The app is an unknown or outdated client: use a current SDK.",
+        "不是已知客户端或版本过旧：请使用最新的 SDK。";
+    login_fix_banned = "Lift the ban on the page of the user, if it is no longer wanted.",
+        "如不再需要封禁，请在用户页面解除。";
     login_fix_banned_here = "Lift the ban above, if it is no longer wanted.", "如不再需要封禁，请在上方解除。";
-    login_fix_no_key = "Use an SDK that encrypts, or set disableEncryption: true.", "请使用支持加密的 SDK，或设置 disableEncryption: true。";
-    login_fix_not_checked = "The fault was on this node, not in the app, which tries again. If it goes on, look at Processes.", "故障在本节点而非客户端，客户端会重试。如持续出现，请查看“进程”。";
+    login_fix_no_key = "Use an SDK that encrypts, or set disableEncryption: true.",
+        "请使用支持加密的 SDK，或设置 disableEncryption: true。";
+    login_fix_not_checked =
+        "The fault was on this node, not in the app, which tries again. If it goes on, look at Processes.",
+        "故障在本节点而非客户端，客户端会重试。如持续出现，请查看“进程”。";
 }
 
 /// A row of the list.
@@ -79,7 +95,11 @@ impl RefusedRow {
             advice,
             address: peer_host(&refused.peer).to_owned(),
             at_ms: refused.last_ms,
-            attempts: if refused.count == 1 { t.refused_once().to_owned() } else { t.refused_times(t.count(refused.count.into())) },
+            attempts: if refused.count == 1 {
+                t.refused_once().to_owned()
+            } else {
+                t.refused_times(t.count(refused.count.into()))
+            },
             is_resolved: false,
             uid: refused.uid,
         }
@@ -88,7 +108,11 @@ impl RefusedRow {
     /// Creates the row for the page of the user, where a ban can be lifted.
     pub(super) fn for_user_page(t: Lang, refused: RefusedLogin) -> Self {
         let row = Self::new(t, refused);
-        if row.advice == t.login_fix_banned() { Self { advice: t.login_fix_banned_here().to_owned(), ..row } } else { row }
+        if row.advice == t.login_fix_banned() {
+            Self { advice: t.login_fix_banned_here().to_owned(), ..row }
+        } else {
+            row
+        }
     }
 }
 
@@ -103,7 +127,8 @@ async fn mark_resolved(node: &dyn Node, rows: &mut [RefusedRow], deadline: Insta
 
 /// Returns the reason of a refusal, and what to do.
 fn explain(t: Lang, refused: &RefusedLogin, device: &str) -> (String, String) {
-    let (device_flag, plain) = (refused.device_flag, |reason: &str, advice: &str| (reason.to_owned(), advice.to_owned()));
+    let (device_flag, plain) =
+        (refused.device_flag, |reason: &str, advice: &str| (reason.to_owned(), advice.to_owned()));
     match refused.cause() {
         Cause::NoToken => (t.login_error_no_token().to_owned(), t.login_fix_no_token(device_flag)),
         Cause::TokenNotSet => (t.login_error_token_unset(device), t.login_fix_token_unset(device_flag)),
@@ -147,7 +172,8 @@ pub(super) async fn show(pages: &Pages, ctx: &PageContext) -> Response {
     let is_unknown = refusals.is_empty() && !unresponsive.is_empty();
     let heading = if is_unknown { t.refused_unknown().to_owned() } else { heading(t, &refusals, unix_ms()) };
     let next_offset = if refusals.len() > end { end } else { 0 };
-    let mut rows: Vec<RefusedRow> = refusals.into_iter().skip(offset).take(PAGE_ROWS).map(|refused| RefusedRow::new(t, refused)).collect();
+    let mut rows: Vec<RefusedRow> =
+        refusals.into_iter().skip(offset).take(PAGE_ROWS).map(|refused| RefusedRow::new(t, refused)).collect();
     if ctx.should_render("list") && !rows.is_empty() {
         mark_resolved(&*pages.node, &mut rows, deadline).await;
     }
@@ -205,8 +231,14 @@ mod tests {
         let wrong = |uid, at_ms| refused(uid, Cause::WrongToken, Reason::AUTH_FAIL, at_ms);
         let heading_for = |refusals: &[RefusedLogin]| heading(Lang::English, refusals, RECENT_MS + 100);
         assert_eq!(heading_for(&[wrong("ann", 50)]), "No login was refused in the last hour");
-        assert_eq!(heading_for(&[wrong("ann", 500), wrong("ann", 300), wrong("ben", 50)]), "1 user could not log in during the last hour");
-        assert_eq!(heading_for(&[wrong("ann", 500), wrong("ben", 300)]), "2 users could not log in during the last hour");
+        assert_eq!(
+            heading_for(&[wrong("ann", 500), wrong("ann", 300), wrong("ben", 50)]),
+            "1 user could not log in during the last hour"
+        );
+        assert_eq!(
+            heading_for(&[wrong("ann", 500), wrong("ben", 300)]),
+            "2 users could not log in during the last hour"
+        );
     }
 
     #[test]

@@ -21,9 +21,11 @@ texts! {
     restricted_one = "1 user or channel is banned or muted", "有 1 个用户或频道被封禁或禁言";
     restricted_many(count) = "{count} users and channels are banned or muted", "有 {count} 个用户或频道被封禁或禁言";
     restricted_title = "Bans and mutes", "封禁与禁言";
-    restricted_help = "Ban or mute a user on the page of that user, and ban a channel on its page.", "可在用户页面封禁或禁言用户，在频道页面封禁频道。";
+    restricted_help = "Ban or mute a user on the page of that user, and ban a channel on its page.",
+        "可在用户页面封禁或禁言用户，在频道页面封禁频道。";
     restricted_unavailable = "The cluster does not answer. Try again.", "cluster 没有响应，请重试。";
-    restricted_cluster_too_old = "This list comes when the cluster daemon has been upgraded.", "cluster 进程升级后可查看此列表。";
+    restricted_cluster_too_old = "This list comes when the cluster daemon has been upgraded.",
+        "cluster 进程升级后可查看此列表。";
     restricted_since = "since", "自";
     restricted_lift = "Lift…", "解除…";
 }
@@ -43,7 +45,8 @@ struct RestrictionRow {
 impl RestrictionRow {
     fn new(t: Lang, entry: ActiveRestriction, now_ms: i64) -> Self {
         let is_user = entry.channel_type == u32::from(ChannelType::PERSON.0) && !entry.id.contains('@');
-        let href = if is_user { user_url(&entry.id) } else { path(&["channels", &entry.channel_type.to_string(), &entry.id]) };
+        let href =
+            if is_user { user_url(&entry.id) } else { path(&["channels", &entry.channel_type.to_string(), &entry.id]) };
         let dialog = match entry.kind {
             _ if !is_user => "allow",
             Kind::Ban => "unban",

@@ -25,14 +25,21 @@ pub struct FoundUsers {
 
 /// Returns the first users after `after` whose uid begins with `prefix`.
 pub async fn find_by_prefix(monitor: &dyn Monitor, prefix: &str, after: &str, limit: usize) -> FoundUsers {
-    let (connected, stored) = join!(connected::list_users(monitor, prefix, after, limit), stored_users(monitor, prefix, after, limit));
+    let (connected, stored) =
+        join!(connected::list_users(monitor, prefix, after, limit), stored_users(monitor, prefix, after, limit));
     let (gateway_down, cluster_down) = (connected.is_none(), stored.is_none());
     let (users, has_more) = merge_pages(connected.unwrap_or_default(), stored.unwrap_or_default(), limit);
     FoundUsers { users, has_more, gateway_down, cluster_down }
 }
 
-/// Returns users with a token, and whether there are more. `None`: the cluster does not answer, or is too old to sort them.
-async fn stored_users(monitor: &dyn Monitor, prefix: &str, after: &str, users_max: usize) -> Option<(Vec<String>, bool)> {
+/// Returns users with a token, and whether there are more. `None`: the cluster does not answer, or is too old to sort
+/// them.
+async fn stored_users(
+    monitor: &dyn Monitor,
+    prefix: &str,
+    after: &str,
+    users_max: usize,
+) -> Option<(Vec<String>, bool)> {
     let table = Table::User.into();
     let after = (!after.is_empty()).then(|| RowKey { table, id: after.to_owned(), sub: 0 });
     let (limit, last_bucket) = (u32::try_from(users_max).unwrap_or(u32::MAX), Some(u32::from(BUCKETS) - 1));
@@ -43,10 +50,16 @@ async fn stored_users(monitor: &dyn Monitor, prefix: &str, after: &str, users_ma
 }
 
 /// Merges two sorted lists to one page. Each list comes with a flag that is true if more users follow.
-fn merge_pages(connected: (Vec<ConnectedUser>, bool), stored: (Vec<String>, bool), limit: usize) -> (Vec<ConnectedUser>, bool) {
+fn merge_pages(
+    connected: (Vec<ConnectedUser>, bool),
+    stored: (Vec<String>, bool),
+    limit: usize,
+) -> (Vec<ConnectedUser>, bool) {
     // After the end of an incomplete list, users may be missing. So the page ends there.
-    let last_uids =
-        [connected.0.last().filter(|_| connected.1).map(|user| user.uid.clone()), stored.0.last().filter(|_| stored.1).cloned()];
+    let last_uids = [
+        connected.0.last().filter(|_| connected.1).map(|user| user.uid.clone()),
+        stored.0.last().filter(|_| stored.1).cloned(),
+    ];
     let last_uid = last_uids.into_iter().flatten().min();
     let offline = stored.0.into_iter().map(|uid| (uid.clone(), ConnectedUser { uid, conns: Vec::new() }));
     let mut all: BTreeMap<String, ConnectedUser> = offline.collect();

@@ -1,5 +1,5 @@
-//! Limits failed logins for each address. Many users may share an address, so credentials that have worked before are still checked when it is over
-//! the limit.
+//! Limits failed logins for each address. Many users may share an address, so credentials that have worked before are
+//! still checked when it is over the limit.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, Ipv6Addr};

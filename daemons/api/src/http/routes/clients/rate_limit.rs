@@ -1,4 +1,5 @@
-//! Limits for each user: the rate of requests, and the number of requests in flight. A rate limit uses a table of counters with a fixed size.
+//! Limits for each user: the rate of requests, and the number of requests in flight. A rate limit uses a table of
+//! counters with a fixed size.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash, RandomState};
@@ -10,8 +11,8 @@ use wk_business::limits::CLIENT_REQUEST_BURST;
 
 use crate::limits::{CLIENT_REQUEST_INTERVAL, RATE_LIMIT_COUNTERS};
 
-/// Limits the rate of requests for each key. Each counter is a time: a request moves it forward by `interval`, and is refused if the
-/// counter would get too far ahead of the clock.
+/// Limits the rate of requests for each key. Each counter is a time: a request moves it forward by `interval`, and is
+/// refused if the counter would get too far ahead of the clock.
 #[derive(Debug)]
 pub(super) struct RateLimiter {
     start: Instant,
@@ -47,7 +48,9 @@ impl RateLimiter {
     }
 
     fn try_acquire_at(&self, key: impl Hash, now: Duration) -> bool {
-        self.counter(key).fetch_update(Ordering::Relaxed, Ordering::Relaxed, |counter| self.advance(counter, now)).is_ok()
+        self.counter(key)
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |counter| self.advance(counter, now))
+            .is_ok()
     }
 
     fn counter(&self, key: impl Hash) -> &AtomicU64 {
@@ -57,7 +60,8 @@ impl RateLimiter {
     /// Value of a counter after one more request. `None`: the request is refused.
     fn advance(&self, counter_us: u64, now: Duration) -> Option<u64> {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        Some(counter_us.max(micros(now)) + micros(self.interval)).filter(|counter| *counter <= micros(now + self.interval * self.burst))
+        Some(counter_us.max(micros(now)) + micros(self.interval))
+            .filter(|counter| *counter <= micros(now + self.interval * self.burst))
     }
 }
 
@@ -113,7 +117,12 @@ mod tests {
     fn in_flight_limit_is_per_user_and_released_on_drop() {
         let limiter = InFlightLimiter::new(2);
         let (first, second) = (limiter.try_acquire("ann"), limiter.try_acquire("ann"));
-        assert!(first.is_some() && second.is_some() && limiter.try_acquire("ann").is_none() && limiter.try_acquire("ben").is_some());
+        assert!(
+            first.is_some()
+                && second.is_some()
+                && limiter.try_acquire("ann").is_none()
+                && limiter.try_acquire("ben").is_some()
+        );
         drop(first);
         assert!(limiter.try_acquire("ann").is_some());
         drop(second);

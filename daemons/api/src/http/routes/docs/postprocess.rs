@@ -1,4 +1,5 @@
-//! Completes the OpenAPI document with the parts that all routes share: common answers, authentication, and required fields.
+//! Completes the OpenAPI document with the parts that all routes share: common answers, authentication, and required
+//! fields.
 
 use std::collections::BTreeSet;
 
@@ -45,7 +46,8 @@ pub(in crate::http::routes) fn finalize(document: &OpenApi) -> Value {
         schemas.values_mut().for_each(strip_null_types);
     }
     document["components"]["securitySchemes"] = json!({
-        "token": {"type": "apiKey", "in": "header", "name": "token", "description": "`managerToken` of the configuration, if there is one"},
+        "token": {"type": "apiKey", "in": "header", "name": "token",
+            "description": "`managerToken` of the configuration, if there is one"},
         "operator": {"type": "http", "scheme": "bearer", "description": "`token` of `POST /manager/login`"},
     });
     document["security"] = json!([{}, {"token": []}]);
@@ -63,19 +65,21 @@ fn add_common_responses(is_probe: bool, operation: &mut Value) {
     if !is_probe {
         let problem = json!({"application/json": {"schema": {"$ref": "#/components/schemas/Problem"}}});
         responses["401"] = json!({ "content": problem });
-        let default_description = "403: a web page of another machine asks. 413: the body is too large. 502: another node had the request, its outcome is not known. \
-                      503: try again soon";
+        let default_description = "403: a web page of another machine asks. 413: the body is too large. 502: another \
+            node had the request, its outcome is not known. 503: try again soon";
         responses["default"] = json!({"description": default_description, "content": problem});
     }
     for (status, response) in entries_mut(Some(responses)) {
-        let description = STATUS_DESCRIPTIONS.iter().find(|(code, _)| code == status).map_or("", |(_, description)| description);
+        let description =
+            STATUS_DESCRIPTIONS.iter().find(|(code, _)| code == status).map_or("", |(_, description)| description);
         if response.get("description").is_none() {
             response["description"] = description.into();
         }
     }
 }
 
-/// Whether a field is required. A missing field is 0 or empty (`docs/protocol/http.md` §2.2), so a field is required only if such a value is refused.
+/// Whether a field is required. A missing field is 0 or empty (`docs/protocol/http.md` §2.2), so a field is required
+/// only if such a value is refused.
 fn rejects_empty(schema: &Value) -> bool {
     ["minimum", "minLength", "minItems"].iter().any(|bound| schema[bound].as_f64().is_some_and(|bound| bound > 0.0))
 }
@@ -85,7 +89,8 @@ fn mark_required(schemas: &mut Map<String, Value>, mut request_schemas: BTreeSet
     while let Some(name) = request_schemas.pop_first() {
         let Some(schema) = schemas.get_mut(&name) else { continue };
         let Some(fields) = schema.get("properties").and_then(Value::as_object) else { continue };
-        let required: Vec<&String> = fields.iter().filter(|(_, schema)| rejects_empty(schema)).map(|(name, _)| name).collect();
+        let required: Vec<&String> =
+            fields.iter().filter(|(_, schema)| rejects_empty(schema)).map(|(name, _)| name).collect();
         let required = json!(required);
         request_schemas.extend(fields.values().flat_map(schema_refs));
         schema["required"] = required;
@@ -118,7 +123,8 @@ fn strip_null_types(schema: &mut Value) {
 fn schema_refs(value: &Value) -> Vec<String> {
     match value {
         Value::Object(members) => {
-            let direct_ref = members.get("$ref").and_then(Value::as_str).and_then(|path| path.rsplit('/').next()).map(str::to_owned);
+            let direct_ref =
+                members.get("$ref").and_then(Value::as_str).and_then(|path| path.rsplit('/').next()).map(str::to_owned);
             direct_ref.into_iter().chain(members.values().flat_map(schema_refs)).collect()
         }
         Value::Array(items) => items.iter().flat_map(schema_refs).collect(),

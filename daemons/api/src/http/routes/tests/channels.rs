@@ -17,7 +17,10 @@ async fn channels_are_written_through_their_owners() {
     assert!(matches!(&changes[1], Change::Clear(list) if list.list() == pb::List::Subscribers));
     assert!(matches!(&changes[2], Change::Add(add) if add.members == ["u1", "u2"]));
 
-    assert_eq!(server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"send_ban":1}"#).await, (200, OK_BODY.into()));
+    assert_eq!(
+        server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"send_ban":1}"#).await,
+        (200, OK_BODY.into())
+    );
     assert_eq!(server.fake.commands.lock().remove(0).0, "user");
     assert_eq!(server.post("/channel/delete", r#"{"channel_id":"g9","channel_type":2}"#).await, (200, OK_BODY.into()));
     for (path, body) in [("/channel/delete", "{}"), ("/channel/info", r#"{"ban":1}"#)] {
@@ -32,15 +35,24 @@ async fn channels_are_written_through_their_owners() {
     assert!(deleted.disband && deleted.ban && deleted.created_at_ms == row.created_at_ms);
 
     // An existing channel keeps its flags when members are added. The default type is group.
-    assert_eq!(server.post("/channel/subscriber_add", r#"{"channel_id":"g1","subscribers":["u3"]}"#).await, (200, OK_BODY.into()));
+    assert_eq!(
+        server.post("/channel/subscriber_add", r#"{"channel_id":"g1","subscribers":["u3"]}"#).await,
+        (200, OK_BODY.into())
+    );
     assert_eq!(server.fake.commands.lock().remove(0).2.len(), 1);
-    assert_eq!(server.post("/channel/blacklist_set", r#"{"channel_id":"u1","channel_type":1,"uids":[]}"#).await, (200, OK_BODY.into()));
+    assert_eq!(
+        server.post("/channel/blacklist_set", r#"{"channel_id":"u1","channel_type":1,"uids":[]}"#).await,
+        (200, OK_BODY.into())
+    );
     let (owner, _, commands) = server.fake.commands.lock().remove(0);
     assert_eq!((owner, commands.len()), ("user", 1));
     server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/channel", body).await, refusal("创建或更新频道失败"));
     assert_eq!(server.post("/channel/info", body).await, refusal("添加或更新频道信息失败！"));
-    assert_eq!(server.post("/channel/delete", r#"{"channel_id":"g1","channel_type":2}"#).await, refusal("查询频道信息失败！"));
+    assert_eq!(
+        server.post("/channel/delete", r#"{"channel_id":"g1","channel_type":2}"#).await,
+        refusal("查询频道信息失败！")
+    );
     let allowlist_body = r#"{"channel_id":"g1","channel_type":2,"uids":["a"]}"#;
     assert_eq!(server.post("/channel/whitelist_set", allowlist_body).await, refusal("移除所有白明单失败！"));
 }
@@ -61,7 +73,10 @@ async fn reset_removes_only_dropped_members() {
                 Change::Clear(_) => "clear".to_owned(),
                 _ => "row".to_owned(),
             };
-            commands.into_iter().map(|(_, _, commands)| commands.into_iter().map(name).collect::<Vec<_>>()).collect::<Vec<_>>()
+            commands
+                .into_iter()
+                .map(|(_, _, commands)| commands.into_iter().map(name).collect::<Vec<_>>())
+                .collect::<Vec<_>>()
         }
     };
     let reset_body = r#"{"channel_id":"g1","channel_type":2,"reset":1,"subscribers":["u2","u3"]}"#;
@@ -89,7 +104,8 @@ async fn long_member_list_is_rejected_early_or_resumed() {
         let members: Vec<String> = (1..=count).map(|i| format!("u{i}")).collect();
         serde_json::json!({"channel_id": "g1", "channel_type": 2, "subscribers": members}).to_string()
     };
-    let oversized = serde_json::json!({"channel_id": "g1", "subscribers": vec!["u"; 2 * limits::JSON_VALUES_MAX]}).to_string();
+    let oversized =
+        serde_json::json!({"channel_id": "g1", "subscribers": vec!["u"; 2 * limits::JSON_VALUES_MAX]}).to_string();
     let (status, text) = test_server.post("/channel/subscriber_add", &oversized).await;
     assert!(status == 400 && text.contains("at most 500000 values"), "{text}");
     assert!(test_server.fake.commands.lock().is_empty());
@@ -104,7 +120,10 @@ async fn long_member_list_is_rejected_early_or_resumed() {
     };
     for (added_at_ms, skipped) in [(1500, 0), (wk_business::text::unix_ms(), 2)] {
         test_server.fake.members_added_ms.store(added_at_ms, Ordering::Relaxed);
-        assert_eq!(test_server.post("/channel/subscriber_add", &body(limits::LONG_LIST_MEMBERS + 1)).await, (200, OK_BODY.into()));
+        assert_eq!(
+            test_server.post("/channel/subscriber_add", &body(limits::LONG_LIST_MEMBERS + 1)).await,
+            (200, OK_BODY.into())
+        );
         assert_eq!(added(&test_server), limits::LONG_LIST_MEMBERS + 1 - skipped);
         // A short list is written completely. A member that is added again counts as having read everything.
         assert_eq!(test_server.post("/channel/subscriber_add", &body(5)).await, (200, OK_BODY.into()));

@@ -30,14 +30,21 @@ struct ClientPort {
 impl ClientPort {
     /// Creates the port for ann, ben, eve and vic. The token of each is the name and `-token`.
     async fn start(deny: &[&str]) -> Self {
-        let clients = wk_config::Clients { deny: deny.iter().map(|path| (*path).to_owned()).collect(), ..wk_config::Clients::default() };
+        let clients = wk_config::Clients {
+            deny: deny.iter().map(|path| (*path).to_owned()).collect(),
+            ..wk_config::Clients::default()
+        };
         Self::with_config(Config { clients, conversations_max: 100, ..test_config() }).await
     }
 
     async fn with_config(config: Config) -> Self {
         let (node, api) = (Arc::new(FakeCluster::default()), test_server(config).api);
         let api = Api::from(Shared { node: Arc::clone(&node) as Arc<dyn Node>, ..Shared::clone(&api) });
-        let port = Self { gate: api.gate.clone(), router: crate::http::routes::clients::router(&api, ThreadPool::default()), node };
+        let port = Self {
+            gate: api.gate.clone(),
+            router: crate::http::routes::clients::router(&api, ThreadPool::default()),
+            node,
+        };
         for uid in ["ann", "ben", "eve", "vic"] {
             port.put_row(pb::Table::Device, (uid, 1), device_row(&format!("{uid}-token"))).await;
         }
@@ -65,14 +72,16 @@ impl ClientPort {
     }
 
     async fn call_as(&self, uid: &str, path: &str, params: &Value) -> (u16, Value) {
-        let (status, response) = status_and_body(self.send(client_request(&format!("{uid}:{uid}-token"), path, params)).await).await;
+        let (status, response) =
+            status_and_body(self.send(client_request(&format!("{uid}:{uid}-token"), path, params)).await).await;
         (status, serde_json::from_str(&response).unwrap_or_default())
     }
 
-    /// Calls all routes that name a channel. The caller is `uid`, but the request claims to be from ann. Returns the `code` of their errors, which is
-    /// the same for all.
+    /// Calls all routes that name a channel. The caller is `uid`, but the request claims to be from ann. Returns the
+    /// `code` of their errors, which is the same for all.
     async fn refusal_code(&self, uid: &str, id: &str, kind: u8) -> Option<String> {
-        let params = json!({"channel_id": id, "channel_type": kind, "uid": "ann", "login_uid": "ann", "limit": 5, "message_seqs": [1]});
+        let params = json!({"channel_id": id, "channel_type": kind, "uid": "ann", "login_uid": "ann", "limit": 5,
+            "message_seqs": [1]});
         let mut codes = Vec::new();
         for path in CHANNEL_PATHS {
             let (status, response) = self.call_as(uid, path, &params).await;
@@ -92,7 +101,12 @@ impl ClientPort {
     async fn history(&self, uid: &str, params: Value) -> Vec<u64> {
         let (status, response) = self.call_as(uid, "/channel/messagesync", &params).await;
         assert_eq!(status, 200, "{response}");
-        response["messages"].as_array().unwrap().iter().map(|message| message["message_seq"].as_u64().unwrap()).collect()
+        response["messages"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|message| message["message_seq"].as_u64().unwrap())
+            .collect()
     }
 }
 
@@ -107,7 +121,8 @@ fn client_request(credentials: &str, path: &str, params: &Value) -> Request {
         return builder.method(Method::POST).uri(path).body(Body::from(params.to_string())).unwrap();
     }
     let fields = params.as_object().unwrap().iter().filter(|(name, _)| *name != "message_seqs");
-    let pairs = fields.map(|(name, value)| format!("{name}={}", value.as_str().map_or_else(|| value.to_string(), str::to_owned)));
+    let pairs = fields
+        .map(|(name, value)| format!("{name}={}", value.as_str().map_or_else(|| value.to_string(), str::to_owned)));
     builder.uri(format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))).body(Body::empty()).unwrap()
 }
 
@@ -126,11 +141,23 @@ async fn only_receivers_can_read_a_channel() {
         let channel = ChannelKey::new(id, ChannelType(kind));
         client_port.node.store_message(&channel, "ben");
         assert_eq!(client_port.refusal_code("ann", id, kind).await, not_a_member, "{kind}");
-        assert_eq!(client_port.refusal_code("vic", id, kind).await, not_a_member.clone().filter(|_| !has_visitor), "{kind}");
+        assert_eq!(
+            client_port.refusal_code("vic", id, kind).await,
+            not_a_member.clone().filter(|_| !has_visitor),
+            "{kind}"
+        );
         client_port.set_list_member(pb::List::Subscribers, &channel, ("ann", true)).await;
         assert_eq!(client_port.refusal_code("ann", id, kind).await, None, "{kind}: a member");
-        assert_eq!(client_port.refusal_code("eve", id, kind).await, not_a_member, "{kind}: a stranger in the name of a member");
-        assert_eq!(client_port.refusal_code("ann", &format!("{id}____cmd"), kind).await, not_a_member, "{kind}: commands");
+        assert_eq!(
+            client_port.refusal_code("eve", id, kind).await,
+            not_a_member,
+            "{kind}: a stranger in the name of a member"
+        );
+        assert_eq!(
+            client_port.refusal_code("ann", &format!("{id}____cmd"), kind).await,
+            not_a_member,
+            "{kind}: commands"
+        );
         client_port.set_list_member(pb::List::Deny, &channel, ("ann", true)).await;
         assert_eq!(client_port.refusal_code("ann", id, kind).await, not_a_member, "{kind}: denied");
         client_port.set_list_member(pb::List::Deny, &channel, ("ann", false)).await;
@@ -139,7 +166,10 @@ async fn only_receivers_can_read_a_channel() {
     }
     let client_port = ClientPort::start(&[]).await;
     client_port.node.store_message(&ChannelKey::new("ann@bot", ChannelType::AGENT), "ann");
-    assert_eq!([client_port.refusal_code("ann", "bot", 11).await, client_port.refusal_code("ann", "ann@bot", 11).await], [None, None]);
+    assert_eq!(
+        [client_port.refusal_code("ann", "bot", 11).await, client_port.refusal_code("ann", "ann@bot", 11).await],
+        [None, None]
+    );
     assert_eq!(client_port.refusal_code("eve", "ann@bot", 11).await, not_a_member);
 }
 
@@ -149,27 +179,37 @@ async fn request_cannot_impersonate_another_user() {
     let pair = wk_types::channel::person_channel_id("ann", "ben");
     client_port.node.store_message(&ChannelKey::new(pair.clone(), ChannelType::PERSON), "ann");
     let params = json!({"uid": "ann", "login_uid": "ann", "LOGIN_UID": "ann", "channel_id": "ben", "channel_type": 1});
-    assert_eq!((client_port.history("ann", params.clone()).await, client_port.history("eve", params).await), (vec![1], vec![]));
+    assert_eq!(
+        (client_port.history("ann", params.clone()).await, client_port.history("eve", params).await),
+        (vec![1], vec![])
+    );
     assert_eq!(client_port.refusal_code("eve", &pair, 1).await, Some("not_a_member".to_owned()));
     let (hall, room) = (ChannelKey::new("hall", ChannelType::GROUP), ChannelKey::new("room", ChannelType::GROUP));
     client_port.set_list_member(pb::List::Subscribers, &hall, ("eve", true)).await;
     client_port.node.store_message(&room, "ann");
     let duplicate_field = r#"{"channel_type":2,"channel_id":"hall","Channel_ID":"room"}"#;
-    let request =
-        Request::post("/channel/messagesync?login_uid=ann").header("authorization", format!("basic {}", STANDARD.encode("eve:eve-token")));
-    assert_eq!(status_and_body(client_port.send(request.body(Body::from(duplicate_field)).unwrap()).await).await.0, 403);
+    let request = Request::post("/channel/messagesync?login_uid=ann")
+        .header("authorization", format!("basic {}", STANDARD.encode("eve:eve-token")));
+    assert_eq!(
+        status_and_body(client_port.send(request.body(Body::from(duplicate_field)).unwrap()).await).await.0,
+        403
+    );
     // Conversations and offline commands are always those of the authenticated user.
-    let change = |how: pb::How| pb::ConversationChange { how: how.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
+    let change =
+        |how: pb::How| pb::ConversationChange { how: how.into(), kinds: pb::Kinds::Both.into(), ..Default::default() };
     client_port.node.change_conversation("ann", &room, change(pb::How::Join));
     client_port.set_list_member(pb::List::Subscribers, &room, ("ann", true)).await;
     client_port.node.store_message(&ChannelKey::new("room____cmd", ChannelType::GROUP), "ben");
-    for (path, params) in [("/conversation/sync", json!({"uid": "ann", "msg_count": 1})), ("/message/sync", json!({"uid": "ann"}))] {
+    for (path, params) in
+        [("/conversation/sync", json!({"uid": "ann", "msg_count": 1})), ("/message/sync", json!({"uid": "ann"}))]
+    {
         let count = async |uid: &str| client_port.call_as(uid, path, &params).await.1.as_array().map(Vec::len);
         assert_eq!((count("ann").await, count("eve").await), (Some(1), Some(0)), "{path}");
     }
 }
 
-/// A conversation can be stored without a membership, for example after a backend has taken a removed user off the deny list.
+/// A conversation can be stored without a membership, for example after a backend has taken a removed user off the deny
+/// list.
 #[tokio::test]
 async fn stored_conversation_grants_no_access() {
     let client_port = ClientPort::start(&[]).await;
@@ -213,7 +253,11 @@ async fn deleted_conversation_hides_earlier_messages() {
     assert_eq!(client_port.call_as("ann", "/conversations/delete", &params_for("ben", json!({}))).await.0, 200);
     assert_eq!(client_port.history("ann", params_for("ben", json!({}))).await, [0; 0]);
     client_port.node.store_message(&pair, "ben");
-    let ranges = [json!({}), json!({"start_message_seq": 1, "pull_mode": 1}), json!({"start_message_seq": 4, "end_message_seq": 1})];
+    let ranges = [
+        json!({}),
+        json!({"start_message_seq": 1, "pull_mode": 1}),
+        json!({"start_message_seq": 4, "end_message_seq": 1}),
+    ];
     for range in ranges {
         assert_eq!(client_port.history("ann", params_for("ben", range.clone())).await, [4], "{range}");
     }
@@ -227,7 +271,10 @@ async fn every_route_requires_a_current_token() {
         let response = client_port.send(client_request(credentials, path, &json!({}))).await;
         assert!(!response.headers().contains_key(header::WWW_AUTHENTICATE));
         let (status, body) = status_and_body(response).await;
-        (status, serde_json::from_str::<Value>(&body).unwrap_or_default()["code"].as_str().unwrap_or_default().to_owned())
+        (
+            status,
+            serde_json::from_str::<Value>(&body).unwrap_or_default()["code"].as_str().unwrap_or_default().to_owned(),
+        )
     };
     let unauthorized = (401, "unauthorized".to_owned());
     for path in wk_config::CLIENT_PATHS {
@@ -253,21 +300,35 @@ async fn every_route_requires_a_current_token() {
 #[tokio::test]
 async fn manager_account_cannot_use_client_port() {
     let shown = MonitoringSettings { manager_uid: "ben".into(), ..MonitoringSettings::default() };
-    let client_port =
-        ClientPort::with_config(Config { manager_token: wk_config::Secret::new("secret"), monitoring: shown, ..test_config() }).await;
-    let status = async |uid: &str| client_port.call_as(uid, "/message/syncack", &json!({"last_message_seq": 1})).await.0;
+    let client_port = ClientPort::with_config(Config {
+        manager_token: wk_config::Secret::new("secret"),
+        monitoring: shown,
+        ..test_config()
+    })
+    .await;
+    let status =
+        async |uid: &str| client_port.call_as(uid, "/message/syncack", &json!({"last_message_seq": 1})).await.0;
     assert_eq!([status("ann").await, status("ben").await], [200, 401]);
 }
 
 #[tokio::test]
 async fn business_routes_are_not_exposed() {
     let client_port = ClientPort::start(&[]).await;
-    for path in
-        ["/message/send", "/user/token", "/channel", "/conversation/syncByChannels", "/health", "/metrics", "/docs", "/message/update"]
-    {
+    for path in [
+        "/message/send",
+        "/user/token",
+        "/channel",
+        "/conversation/syncByChannels",
+        "/health",
+        "/metrics",
+        "/docs",
+        "/message/update",
+    ] {
         assert_eq!(client_port.call_as("ann", path, &json!({})).await.0, 404, "{path}");
     }
-    let get = async |path: &str| status_and_body(client_port.send(Request::get(path).body(Body::empty()).unwrap()).await).await;
+    let get = async |path: &str| {
+        status_and_body(client_port.send(Request::get(path).body(Body::empty()).unwrap()).await).await
+    };
     let (status, route) = get("/route?intranet=1").await;
     assert!(status == 200 && route.contains("1.2.3.4:5100") && !route.contains("10.0.0.1"), "{route}");
     assert_eq!(get("/healthz").await.0, 200);
@@ -279,9 +340,13 @@ async fn responses_allow_any_origin_and_are_not_cached() {
     let client_port = ClientPort::start(&[]).await;
     let preflight = Request::builder().method(Method::OPTIONS).uri("/conversation/sync").body(Body::empty()).unwrap();
     let authorized = client_request("ann:ann-token", "/conversation/sync", &json!({"msg_count": 1}));
-    for (request, status) in [(preflight, 204), (authorized, 200), (client_request("ann:x", "/conversation/sync", &json!({})), 401)] {
+    for (request, status) in
+        [(preflight, 204), (authorized, 200), (client_request("ann:x", "/conversation/sync", &json!({})), 401)]
+    {
         let response = client_port.send(request).await;
-        let header = |name: &str| response.headers().get(name).map(|value| value.to_str().unwrap().to_owned()).unwrap_or_default();
+        let header = |name: &str| {
+            response.headers().get(name).map(|value| value.to_str().unwrap().to_owned()).unwrap_or_default()
+        };
         assert_eq!((response.status().as_u16(), header("access-control-allow-origin").as_str()), (status, "*"));
         assert!(header("access-control-allow-headers").contains("Authorization"));
         assert_eq!((header("access-control-max-age").as_str(), header("cache-control").as_str()), ("7200", "no-store"));
@@ -302,14 +367,24 @@ async fn page_size_body_size_and_rate_are_limited() {
     assert_eq!(client_port.call_as("ann", "/channel/messagesync", &large).await.0, 413);
     let mut accepted = 0;
     let refused = loop {
-        let response = client_port.send(client_request("ben:ben-token", "/message/syncack", &json!({"last_message_seq": 1}))).await;
+        let response = client_port
+            .send(client_request("ben:ben-token", "/message/syncack", &json!({"last_message_seq": 1})))
+            .await;
         if response.status() != StatusCode::OK {
             break response;
         }
         accepted += 1;
     };
-    assert!(accepted >= 100 && refused.status() == StatusCode::SERVICE_UNAVAILABLE && refused.headers().contains_key(header::RETRY_AFTER));
-    assert_eq!(client_port.call_as("eve", "/message/syncack", &json!({"last_message_seq": 1})).await.0, 200, "others may ask");
+    assert!(
+        accepted >= 100
+            && refused.status() == StatusCode::SERVICE_UNAVAILABLE
+            && refused.headers().contains_key(header::RETRY_AFTER)
+    );
+    assert_eq!(
+        client_port.call_as("eve", "/message/syncack", &json!({"last_message_seq": 1})).await.0,
+        200,
+        "others may ask"
+    );
 }
 
 /// The token is checked first. So a stopping server answers 401 to a wrong token, and 503 to a valid one.
@@ -317,12 +392,14 @@ async fn page_size_body_size_and_rate_are_limited() {
 async fn token_is_checked_before_admission() {
     let client_port = ClientPort::with_config(test_config()).await;
     client_port.gate.quiesce();
-    let status =
-        async |credentials: &str| client_port.send(client_request(credentials, "/message/syncack", &json!({}))).await.status().as_u16();
+    let status = async |credentials: &str| {
+        client_port.send(client_request(credentials, "/message/syncack", &json!({}))).await.status().as_u16()
+    };
     assert_eq!([status("ann:wrong").await, status("ann:ann-token").await], [401, 503]);
 }
 
-/// Without this limit, a few users could take all permits with stalled uploads, or delay the conversation lists of others.
+/// Without this limit, a few users could take all permits with stalled uploads, or delay the conversation lists of
+/// others.
 #[tokio::test(start_paused = true)]
 async fn requests_in_flight_are_limited_per_user() {
     let client_port = ClientPort::start(&[]).await;
@@ -346,14 +423,21 @@ async fn requests_in_flight_are_limited_per_user() {
 /// Successful edits need a plugin host, so they are tested in `daemons/tests/e2e/client_api.rs`.
 #[tokio::test]
 async fn client_edit_requires_write_access_and_no_send_hook() {
-    let hook = wk_config::BeforeSend { url: "http://127.0.0.1:1".into(), channel_types: vec![1], ..wk_config::BeforeSend::default() };
+    let hook = wk_config::BeforeSend {
+        url: "http://127.0.0.1:1".into(),
+        channel_types: vec![1],
+        ..wk_config::BeforeSend::default()
+    };
     let clients = wk_config::Clients { edit_for: Some(Duration::from_secs(60)), ..wk_config::Clients::default() };
     let client_port = ClientPort::with_config(Config { clients, before_send: hook, ..test_config() }).await;
-    let (status, response) = client_port.call_as("ann", "/message/update", &json!({"channel_id": "ben", "channel_type": 1})).await;
+    let (status, response) =
+        client_port.call_as("ann", "/message/update", &json!({"channel_id": "ben", "channel_type": 1})).await;
     assert_eq!((status, &response["code"]), (403, &json!("ask_your_backend")));
-    let (status, response) = client_port.call_as("ann", "/message/update", &json!({"channel_id": "room", "channel_type": 2})).await;
+    let (status, response) =
+        client_port.call_as("ann", "/message/update", &json!({"channel_id": "room", "channel_type": 2})).await;
     assert_eq!((status, &response["code"]), (403, &json!("not_a_member")));
     client_port.set_list_member(pb::List::Deny, &ChannelKey::new("ben", ChannelType::PERSON), ("ann", true)).await;
-    let (status, response) = client_port.call_as("ann", "/message/update", &json!({"channel_id": "ben", "channel_type": 1})).await;
+    let (status, response) =
+        client_port.call_as("ann", "/message/update", &json!({"channel_id": "ben", "channel_type": 1})).await;
     assert_eq!((status, &response["code"]), (403, &json!("may_not_write")));
 }

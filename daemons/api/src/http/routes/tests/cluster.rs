@@ -1,5 +1,5 @@
-//! Routes for operators and tools. The node has three users (u1 to u3) with their web tokens, and three groups (g1 to g3), created one after the
-//! other.
+//! Routes for operators and tools. The node has three users (u1 to u3) with their web tokens, and three groups (g1 to
+//! g3), created one after the other.
 
 use wk_types::hash::list_sort_key;
 
@@ -9,7 +9,15 @@ use super::*;
 
 /// One log of the cluster, and two logs that the slots share.
 pub(super) fn fake_groups() -> pb::StatusReply {
-    let group = |id, leader| pb::Group { id, term: 4, leader, last_log: 10 * id, applied: 9, open: true, ..pb::Group::default() };
+    let group = |id, leader| pb::Group {
+        id,
+        term: 4,
+        leader,
+        last_log: 10 * id,
+        applied: 9,
+        open: true,
+        ..pb::Group::default()
+    };
     pb::StatusReply {
         node_id: 23,
         slot_groups: 2,
@@ -22,7 +30,13 @@ pub(super) fn fake_groups() -> pb::StatusReply {
 /// Fake log with the entries 5 to 1. Returns only those below `before`.
 pub(super) fn fake_log(request: &pb::LogRequest) -> pb::LogReply {
     let end = if request.before == 0 { 6 } else { request.before };
-    let entry = |index| pb::LogEntry { index, term: 1, at_ms: 60_000, name: "rows".into(), text: format!("put u{}", request.group) };
+    let entry = |index| pb::LogEntry {
+        index,
+        term: 1,
+        at_ms: 60_000,
+        name: "rows".into(),
+        text: format!("put u{}", request.group),
+    };
     let entries: Vec<_> = (1..end).rev().take(request.limit as usize).map(entry).collect();
     pb::LogReply { more: entries.last().is_some_and(|entry| entry.index > 1), entries, applied: 4, last: 5 }
 }
@@ -32,10 +46,16 @@ pub(super) fn fake_rows(request: &pb::RowsRequest) -> pb::RowsReply {
     let row = |n: i64| {
         let (id, sub, value) = match request.table() {
             pb::Table::User => (format!("u{n}"), 0, pb::UserRow { created_at_ms: n }.encode_to_vec()),
-            pb::Table::Device => {
-                (format!("u{n}"), 1, pb::DeviceRow { token: "secret".into(), level: 1, updated_at_ms: n, quit_ms: 0 }.encode_to_vec())
-            }
-            _ => (format!("g{n}"), 2, pb::ChannelInfoRow { ban: n == 2, created_at_ms: n, ..Default::default() }.encode_to_vec()),
+            pb::Table::Device => (
+                format!("u{n}"),
+                1,
+                pb::DeviceRow { token: "secret".into(), level: 1, updated_at_ms: n, quit_ms: 0 }.encode_to_vec(),
+            ),
+            _ => (
+                format!("g{n}"),
+                2,
+                pb::ChannelInfoRow { ban: n == 2, created_at_ms: n, ..Default::default() }.encode_to_vec(),
+            ),
         };
         pb::PutRow { key: Some(pb::RowKey { table: request.table, id, sub }), value }
     };
@@ -44,14 +64,19 @@ pub(super) fn fake_rows(request: &pb::RowsRequest) -> pb::RowsReply {
         is_in_range(request.bucket, request.through, &request.prefix, &key.id)
             && after.is_none_or(|after| (key.id.as_str(), key.sub) > after)
     };
-    pb::RowsReply { rows: (1..=3).map(row).filter(is_selected).collect(), more: false, sorted: request.through.is_some() }
+    pb::RowsReply {
+        rows: (1..=3).map(row).filter(is_selected).collect(),
+        more: false,
+        sorted: request.through.is_some(),
+    }
 }
 
 fn is_in_range(bucket: u32, last_bucket: Option<u32>, prefix: &str, id: &str) -> bool {
     (bucket..=last_bucket.unwrap_or(bucket)).contains(&u32::from(Bucket::for_key(id).index())) && id.starts_with(prefix)
 }
 
-/// The newest rows of all, or g1 as the only channel with messages. Filters are ignored, because the routes have to work without them.
+/// The newest rows of all, or g1 as the only channel with messages. Filters are ignored, because the routes have to
+/// work without them.
 pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
     let (page, limit) = (request.page.unwrap(), request.limit as usize);
     let sort_key = |row: &pb::PutRow| {
@@ -59,10 +84,13 @@ pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
         list_sort_key(key.id.trim_start_matches(char::is_alphabetic).parse().unwrap(), &key.id, key.sub)
     };
     let log_row = || pb::PutRow { key: Some(pb::RowKey { table: 0, id: "g1".into(), sub: 2 }), value: Vec::new() };
-    let rows = pb::RowsRequest { table: request.table, through: Some(u32::from(wk_types::BUCKETS)), ..Default::default() };
+    let rows =
+        pb::RowsRequest { table: request.table, through: Some(u32::from(wk_types::BUCKETS)), ..Default::default() };
     let mut rows = if request.table == 0 { vec![log_row()] } else { fake_rows(&rows).rows };
     let total = rows.len() as u64;
-    rows.retain(|row| page.beside == 0 || if page.newer { sort_key(row) > page.beside } else { sort_key(row) < page.beside });
+    rows.retain(|row| {
+        page.beside == 0 || if page.newer { sort_key(row) > page.beside } else { sort_key(row) < page.beside }
+    });
     rows.sort_by_key(|row| if page.newer { sort_key(row) } else { -sort_key(row) });
     let more = rows.len() > limit;
     rows.truncate(limit);
@@ -75,7 +103,8 @@ pub(super) fn fake_newest(request: &pb::NewestRequest) -> pb::NewestReply {
 
 pub(super) fn fake_channels(request: &pb::ChannelsRequest) -> pb::ChannelsReply {
     let channel = pb::ChannelRef { id: "g1".into(), r#type: 2 };
-    let is_selected = is_in_range(request.bucket, request.through, &request.prefix, &channel.id) && [0, 2].contains(&request.r#type);
+    let is_selected =
+        is_in_range(request.bucket, request.through, &request.prefix, &channel.id) && [0, 2].contains(&request.r#type);
     pb::ChannelsReply {
         channels: is_selected.then_some(channel).into_iter().collect(),
         sorted: request.through.is_some(),
@@ -139,12 +168,16 @@ async fn lists_are_paged_newest_first() {
 async fn assert_user_paging(test_server: &TestServer) {
     let first = get_json(test_server, "/cluster/users?limit=2").await;
     assert_eq!((column(&first, "uid"), &first["more"]), (vec!["u3".to_owned(), "u2".to_owned()], &1.into()));
-    assert_eq!((&first["data"][0]["device_count"], &first["data"][0]["created_at_format"]), (&1.into(), &"1970-01-01 00:00".into()));
+    assert_eq!(
+        (&first["data"][0]["device_count"], &first["data"][0]["created_at_format"]),
+        (&1.into(), &"1970-01-01 00:00".into())
+    );
     let offset = &first["data"][1]["created_at"];
     let second = get_json(test_server, &format!("/cluster/users?limit=2&offset_created_at={offset}")).await;
     assert_eq!((column(&second, "uid"), &second["more"]), (vec!["u1".to_owned()], &0.into()));
     let offset = &second["data"][0]["created_at"];
-    let previous_page = get_json(test_server, &format!("/cluster/users?limit=2&pre=1&offset_created_at={offset}")).await;
+    let previous_page =
+        get_json(test_server, &format!("/cluster/users?limit=2&pre=1&offset_created_at={offset}")).await;
     assert_eq!(column(&previous_page, "uid"), ["u3", "u2"]);
     assert_eq!(test_server.get("/cluster/users?node_id=77").await, refusal("node not found"));
 }
@@ -154,7 +187,10 @@ async fn channels_are_filtered() {
     let (server, _) = monitored_server("");
     assert_eq!(column(&get_json(&server, "/cluster/channels").await, "channel_id"), ["g3", "g2", "g1"]);
     let banned = get_json(&server, "/cluster/channels?ban=1").await;
-    assert_eq!((column(&banned, "channel_id"), &banned["data"][0]["status_format"]), (vec!["g2".to_owned()], &"封禁".into()));
+    assert_eq!(
+        (column(&banned, "channel_id"), &banned["data"][0]["status_format"]),
+        (vec!["g2".to_owned()], &"封禁".into())
+    );
     let first_page = get_json(&server, "/cluster/channels?ban=0&limit=1").await;
     assert_eq!(
         (column(&first_page, "channel_id"), &first_page["more"]),
@@ -162,7 +198,10 @@ async fn channels_are_filtered() {
         "the other one lies behind a banned one"
     );
     assert!(column(&get_json(&server, "/cluster/channels?subscriber_count_gte=1").await, "channel_id").is_empty());
-    assert_eq!(column(&get_json(&server, "/cluster/channels?subscriber_count_lte=1&ban=0").await, "channel_id"), ["g3", "g1"]);
+    assert_eq!(
+        column(&get_json(&server, "/cluster/channels?subscriber_count_lte=1&ban=0").await, "channel_id"),
+        ["g3", "g1"]
+    );
     assert!(column(&get_json(&server, "/cluster/channels?channel_id=none").await, "channel_id").is_empty());
 }
 
@@ -179,7 +218,10 @@ async fn message_search_merges_several_replies() {
     let (server, _) = monitored_server("");
     assert_eq!(column(&get_json(&server, "/cluster/messages?payload=aGk=").await, "message_id"), ["2", "1"]);
     assert_eq!(column(&get_json(&server, "/cluster/messages?limit=1").await, "payload"), ["aGk="]);
-    assert_eq!(column(&get_json(&server, "/cluster/messages?offset_message_id=2&offset_message_seq=2").await, "message_id"), ["1"]);
+    assert_eq!(
+        column(&get_json(&server, "/cluster/messages?offset_message_id=2&offset_message_seq=2").await, "message_id"),
+        ["1"]
+    );
     assert_eq!(server.get("/cluster/messages?payload=a").await, refusal("illegal base64 data at input byte 0"));
     // Without a type, all channels with this id match.
     assert_eq!(column(&get_json(&server, "/cluster/messages?channel_id=g1").await, "message_id"), ["2", "1"]);
@@ -187,7 +229,8 @@ async fn message_search_merges_several_replies() {
     assert!(column(&get_json(&server, "/cluster/messages?channel_id=none").await, "message_id").is_empty());
 }
 
-/// A rounded id finds the original message, also when it is the offset of a page. An invalid number is refused, not ignored.
+/// A rounded id finds the original message, also when it is the offset of a page. An invalid number is refused, not
+/// ignored.
 #[tokio::test]
 async fn message_search_accepts_rounded_ids() {
     let (server, _) = monitored_server("");
@@ -198,7 +241,11 @@ async fn message_search_accepts_rounded_ids() {
         "2.1348820057744763e+18".into(),
         (LARGE_IDS[2] - 1).to_string(),
     ] {
-        assert_eq!(column(&get_json(&server, &format!("/cluster/messages?message_id={id}")).await, "message_id"), [&*third], "{id}");
+        assert_eq!(
+            column(&get_json(&server, &format!("/cluster/messages?message_id={id}")).await, "message_id"),
+            [&*third],
+            "{id}"
+        );
     }
     // The fake finds the message before the one at the edge of the page.
     let rounded = LARGE_IDS[1] as f64;
@@ -219,7 +266,10 @@ async fn message_search_accepts_rounded_ids() {
         let (status, text) = server.get(&format!("/cluster/{path}")).await;
         assert!(status == 400 && text.contains(&format!("{name}: expected a whole number, found")), "{path}: {text}");
     }
-    assert_eq!(column(&get_json(&server, "/cluster/messages?message_id=&device_flag=").await, "message_id"), ["2", "1"]);
+    assert_eq!(
+        column(&get_json(&server, "/cluster/messages?message_id=&device_flag=").await, "message_id"),
+        ["2", "1"]
+    );
 }
 
 #[tokio::test]
@@ -241,19 +291,31 @@ async fn nodes_and_slots_are_described() {
 async fn single_node_cluster_rejects_migrations() {
     let (server, _) = monitored_server("");
     let forbidden = (400, problem_json("没有权限", 403));
-    for path in ["/cluster/slots/1/migrate", "/cluster/slots/1/election", "/cluster/channels/g1/2/stop", "/cluster/channels/g1/2/start"] {
+    for path in [
+        "/cluster/slots/1/migrate",
+        "/cluster/slots/1/election",
+        "/cluster/channels/g1/2/stop",
+        "/cluster/channels/g1/2/start",
+    ] {
         assert_eq!(server.post(path, "{}").await, forbidden, "{path}");
     }
     let (server, _) = monitored_server("boss");
     let post = |path: &'static str, body: &'static str| {
-        let request = Request::builder().method("POST").uri(path).header("token", "boss").body(Body::from(body)).unwrap();
+        let request =
+            Request::builder().method("POST").uri(path).header("token", "boss").body(Body::from(body)).unwrap();
         let router = server.router.clone();
         async move { status_and_body(router.oneshot(request).await.unwrap()).await }
     };
     assert_eq!(post("/cluster/slots/1/election", "").await, (200, OK_BODY.into()));
     assert_eq!(post("/cluster/slots/1/migrate", "{}").await, refusal("migrateFrom or migrateTo is 0"));
-    assert_eq!(post("/cluster/slots/1/migrate", r#"{"migrate_from":7,"migrate_to":8}"#).await, refusal("MigrateFrom not in replicas"));
-    assert_eq!(post("/cluster/channels/g/2/migrate", r#"{"migrate_from":23,"migrate_to":8}"#).await, refusal("node not found"));
+    assert_eq!(
+        post("/cluster/slots/1/migrate", r#"{"migrate_from":7,"migrate_to":8}"#).await,
+        refusal("MigrateFrom not in replicas")
+    );
+    assert_eq!(
+        post("/cluster/channels/g/2/migrate", r#"{"migrate_from":23,"migrate_to":8}"#).await,
+        refusal("node not found")
+    );
 }
 
 #[tokio::test]
@@ -280,8 +342,12 @@ async fn lists_and_searches_share_one_permit() {
 async fn logs_are_paged_by_index() {
     let (server, _) = monitored_server("");
     let first = get_json(&server, "/cluster/logs?node_id=23&log_type=2&slot=3&limit=2").await;
-    assert_eq!((&first["next"], &first["pre"], &first["more"], &first["applied"]), (&4.into(), &5.into(), &1.into(), &4.into()));
-    let entry = serde_json::json!({"id": "5", "index": 5, "term": 1, "cmd": "rows", "data": "put u3", "time_format": "1970-01-01 00:01"});
+    assert_eq!(
+        (&first["next"], &first["pre"], &first["more"], &first["applied"]),
+        (&4.into(), &5.into(), &1.into(), &4.into())
+    );
+    let entry = serde_json::json!({"id": "5", "index": 5, "term": 1, "cmd": "rows", "data": "put u3",
+        "time_format": "1970-01-01 00:01"});
     assert_eq!(first["logs"][0], entry);
     let last = get_json(&server, "/cluster/logs?next=2").await;
     assert_eq!((&last["logs"][0]["data"], &last["more"]), (&"put u0".into(), &0.into()));

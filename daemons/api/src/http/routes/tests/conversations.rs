@@ -10,13 +10,21 @@ async fn error_texts_match_the_original() {
         ("/message/sync", r#"{"uid":"u1","limit":-1}"#, "limit不能为负数！"),
         ("/message/syncack", "{}", "用户UID不能为空！"),
         ("/message/syncack", r#"{"uid":"u1"}"#, "最后一次messageSeq不能为0！"),
-        ("/conversation/sync", r#"{"version":"1"}"#, "json: cannot unmarshal string into Go struct field .version of type int64"),
+        (
+            "/conversation/sync",
+            r#"{"version":"1"}"#,
+            "json: cannot unmarshal string into Go struct field .version of type int64",
+        ),
         ("/conversation/sync", r#"{"login_uid":"u1"}"#, "uid cannot be empty"),
         ("/conversation/syncMessages", "", "数据格式有误！"),
         ("/conversation/syncByChannels", "{}", "uid cannot be empty"),
         ("/conversation/channels", "{}", "uid cannot be empty"),
         ("/conversation/syncByChannels", r#"{"uid":"u1"}"#, "channels cannot be empty"),
-        ("/conversation/syncByChannels", r#"{"uid":"u1","channels":[{}]}"#, "channel_id or channel_type cannot be empty"),
+        (
+            "/conversation/syncByChannels",
+            r#"{"uid":"u1","channels":[{}]}"#,
+            "channel_id or channel_type cannot be empty",
+        ),
         ("/conversations/clearUnread", "{}", "uid cannot be empty"),
         ("/conversations/setUnread", "{}", "UID cannot be empty"),
         ("/conversations/delete", "{}", "Uid cannot be empty"),
@@ -36,7 +44,10 @@ async fn read_failure_is_an_error_not_an_empty_list() {
     server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/conversation/sync", sync).await, refusal("获取conversation失败！"));
     assert_eq!(server.post("/message/sync", sync).await, refusal("获取conversation失败！"));
-    assert_eq!(server.post("/message/syncack", r#"{"uid":"u1","last_message_seq":1}"#).await, refusal("消息同步回执失败！"));
+    assert_eq!(
+        server.post("/message/syncack", r#"{"uid":"u1","last_message_seq":1}"#).await,
+        refusal("消息同步回执失败！")
+    );
     // A request for no messages.
     assert_eq!(server.post("/conversation/sync", r#"{"uid":"u1"}"#).await, (200, "[]".into()));
 }
@@ -58,7 +69,10 @@ async fn channel_readers_lists_members_by_page() {
     let rest = r#"{"status":200,"last_msg_seq":2,"more":0,"members":[{"uid":"u2","online":1}]}"#;
     assert_eq!(server.get("/channel/readers?channel_id=g&channel_type=2&after=u1").await, (200, rest.into()));
     let (status, pair) = server.get("/channel/readers?channel_id=u1&channel_type=1&login_uid=u9").await;
-    assert!(status == 200 && pair.contains(r#"{"uid":"u1","online":1}"#) && pair.contains(r#"{"uid":"u9","online":0}"#), "{pair}");
+    assert!(
+        status == 200 && pair.contains(r#"{"uid":"u1","online":1}"#) && pair.contains(r#"{"uid":"u9","online":0}"#),
+        "{pair}"
+    );
     // The visitor of a customer service channel is also a reader.
     let (status, service) = server.get("/channel/readers?channel_id=a|shop&channel_type=3&limit=1").await;
     assert!(status == 200 && service.contains(r#"[{"uid":"a","online":0},{"uid":"u1""#), "{service}");

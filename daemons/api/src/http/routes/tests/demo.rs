@@ -17,13 +17,19 @@ impl Visitor {
     fn new(can_kill: bool) -> Self {
         let (server, folder) = (test_server(test_config()), tempfile::tempdir().unwrap());
         let addr = "127.0.0.1:5200".parse().unwrap();
-        let config = wk_business::config::DemoConfig { addr, allow_kill: can_kill, gateway: addr, needs_proxy_header: false };
+        let config =
+            wk_business::config::DemoConfig { addr, allow_kill: can_kill, gateway: addr, needs_proxy_header: false };
         let gate = server.api.gate.clone();
         let demo = Demo::new(server.api, config, folder.path(), folder.path());
         Self { fake: server.fake, gate, router: demo.clone().router(), demo, _folder: folder }
     }
 
-    async fn request(&self, method: Method, path: &str, headers: &[(&str, &str)]) -> (u16, HashMap<String, String>, String) {
+    async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> (u16, HashMap<String, String>, String) {
         // A proxy on this machine may name its client.
         let peer_addr = axum::extract::ConnectInfo(wk_business::client_info::PeerAddr(([127, 0, 0, 1], 7).into()));
         let mut request = Request::builder().method(method).uri(path).extension(peer_addr);
@@ -31,14 +37,22 @@ impl Visitor {
             request = request.header(*name, *value);
         }
         let response = self.router.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
-        let headers = response.headers().iter().map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned())).collect();
+        let headers = response
+            .headers()
+            .iter()
+            .map(|(name, value)| (name.to_string(), value.to_str().unwrap().to_owned()))
+            .collect();
         let (status, text) = status_and_body(response).await;
         (status, headers, text)
     }
 
     async fn post(&self, path: &str, body: String) -> (u16, String) {
         status_and_body(
-            self.router.clone().oneshot(Request::post(format!("/chatdemo/{path}")).body(Body::from(body)).unwrap()).await.unwrap(),
+            self.router
+                .clone()
+                .oneshot(Request::post(format!("/chatdemo/{path}")).body(Body::from(body)).unwrap())
+                .await
+                .unwrap(),
         )
         .await
     }
@@ -57,7 +71,8 @@ impl Visitor {
 async fn session_is_limited_to_its_own_users_and_group() {
     let visitor = Visitor::new(false);
     let ((id, key), (_, other)) = (visitor.create_session().await, visitor.create_session().await);
-    let tokens: Vec<_> = visitor.fake.tokens.lock().iter().map(|request| (request.uid.clone(), request.token.clone())).collect();
+    let tokens: Vec<_> =
+        visitor.fake.tokens.lock().iter().map(|request| (request.uid.clone(), request.token.clone())).collect();
     assert_eq!(tokens[..2], [(make_id("ann", &id), key.clone()), (make_id("ben", &id), key.clone())]);
     assert!(visitor.fake.commands.lock().iter().any(|(_, channel, _)| *channel == make_id("team", &id)));
     assert!(key != other);
@@ -78,7 +93,10 @@ async fn session_is_limited_to_its_own_users_and_group() {
     }
     // By default visitors cannot kill anything. With the setting they can kill workers only.
     assert_eq!(visitor.request(Method::POST, &format!("/chatdemo/kill?part=worker.push&key={key}"), &[]).await.0, 403);
-    assert_eq!(visitor.request(Method::POST, &format!("/chatdemo/revive?part=worker.push&key={key}"), &[]).await.0, 403);
+    assert_eq!(
+        visitor.request(Method::POST, &format!("/chatdemo/revive?part=worker.push&key={key}"), &[]).await.0,
+        403
+    );
     let visitor = Visitor::new(true);
     let (_, key) = visitor.create_session().await;
     assert_eq!(visitor.request(Method::POST, &format!("/chatdemo/kill?part=cluster&key={key}"), &[]).await.0, 403);
@@ -98,7 +116,10 @@ async fn edit_routes_require_key_and_session_channel() {
     // All messages of the fake node are from `u1`.
     let edit = r#"{"login_uid":"u1","message_id":"101","expected_version":"0","payload":"aG8="}"#;
     let (status, response) = visitor.post(&format!("message/update?with=team&key={key}"), edit.into()).await;
-    assert!(status == 403 && response.contains("not_yours") && visitor.fake.edits.lock().is_empty(), "{status} {response}");
+    assert!(
+        status == 403 && response.contains("not_yours") && visitor.fake.edits.lock().is_empty(),
+        "{status} {response}"
+    );
 }
 
 #[tokio::test]
@@ -126,7 +147,8 @@ async fn failed_sessions_are_cleaned_up() {
 async fn sessions_are_limited_per_visitor_and_in_total() {
     let visitor = Visitor::new(false);
     let try_create = async |client_ip: &str| {
-        let (status, _, text) = visitor.request(Method::POST, "/chatdemo/session", &[("x-forwarded-for", client_ip)]).await;
+        let (status, _, text) =
+            visitor.request(Method::POST, "/chatdemo/session", &[("x-forwarded-for", client_ip)]).await;
         if status == 200 { String::new() } else { format!("{status} {text}") }
     };
     for host in 0..crate::limits::DEMO_VISITOR_SESSIONS_MAX {
@@ -144,11 +166,15 @@ async fn sessions_are_limited_per_visitor_and_in_total() {
 async fn page_allows_gateway_on_the_request_host() {
     let visitor = Visitor::new(false);
     let (status, headers, page) = visitor.request(Method::GET, "/chatdemo/", &[("host", "im.example.com:5172")]).await;
-    assert!(status == 200 && page.contains("data-ws=\"ws://im.example.com:5200\"") && !page.contains("data-try=\"kill\""), "{page}");
+    assert!(
+        status == 200 && page.contains("data-ws=\"ws://im.example.com:5200\"") && !page.contains("data-try=\"kill\""),
+        "{page}"
+    );
     assert!(headers["content-security-policy"].contains("connect-src 'self' ws://im.example.com:5200 "), "{headers:?}");
     let file = page.split("src=\"").nth(1).unwrap().split('"').next().unwrap();
     assert_eq!(visitor.request(Method::GET, file, &[]).await.0, 200, "{file}");
-    for (path, status, location) in [("/", 302, "/chatdemo/"), ("/chatdemo", 301, "/chatdemo/"), ("/nothing", 404, "")] {
+    for (path, status, location) in [("/", 302, "/chatdemo/"), ("/chatdemo", 301, "/chatdemo/"), ("/nothing", 404, "")]
+    {
         let (actual_status, headers, _) = visitor.request(Method::GET, path, &[]).await;
         assert_eq!((actual_status, headers.get("location").map_or("", String::as_str)), (status, location), "{path}");
     }
@@ -167,6 +193,9 @@ async fn expired_session_is_removed_completely() {
         _ => None,
     });
     let rows: Vec<_> = rows.collect();
-    assert!(rows.contains(&(ann, pb::Table::User)) && rows.contains(&(make_id("team", &id), pb::Table::ChannelInfo)), "{rows:?}");
+    assert!(
+        rows.contains(&(ann, pb::Table::User)) && rows.contains(&(make_id("team", &id), pb::Table::ChannelInfo)),
+        "{rows:?}"
+    );
     assert_eq!(visitor.request(Method::GET, &format!("/chatdemo/conversations?key={key}"), &[]).await.0, 401);
 }

@@ -9,7 +9,9 @@ async fn docs_are_embedded_and_disabled_in_release_mode() {
     assert_eq!(status, 200);
     let document: serde_json::Value = serde_json::from_str(&document).unwrap();
     let paths = document["paths"].as_object().unwrap();
-    for path in ["/user/token", "/channel/subscriber_add", "/message/send", "/channel/messagesync", "/route/batch", "/readyz"] {
+    for path in
+        ["/user/token", "/channel/subscriber_add", "/message/send", "/channel/messagesync", "/route/batch", "/readyz"]
+    {
         assert!(paths.contains_key(path), "{path}");
     }
     let fields = &document["components"]["schemas"]["MessageSend"]["properties"];

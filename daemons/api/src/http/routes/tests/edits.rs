@@ -34,7 +34,13 @@ pub(super) fn fake_edited(request: &pb::EditedRequest) -> pb::EditedReply {
         payload: b"ho",
     };
     let mut row = BytesMut::from(&encode_row(9, &encode_with_original_hash(&message, Some(7)))[..]);
-    EditInfo { version: 2, time_ms: TIME_MS, request_hash: 5, change: wk_proto::cluster::v1::MessageChange::Unspecified }.encode(&mut row);
+    EditInfo {
+        version: 2,
+        time_ms: TIME_MS,
+        request_hash: 5,
+        change: wk_proto::cluster::v1::MessageChange::Unspecified,
+    }
+    .encode(&mut row);
     let mut records = BytesMut::new();
     StoredMessage::encode_from_row(&mut records, 1, &row);
     pb::EditedReply { count: 1, records: records.freeze(), last_ms: TIME_MS, more: true }
@@ -51,11 +57,13 @@ fn edit_body(overrides: serde_json::Value) -> String {
 #[tokio::test]
 async fn update_replaces_payload_and_announces_edit() {
     let server = test_server(test_config());
-    let expected = format!(r#"{{"status":200,"data":{{"message_id":"101","message_seq":"1","version":"1","updated_at_ms":{TIME_MS}}}}}"#);
+    let expected = format!(
+        r#"{{"status":200,"data":{{"message_id":"101","message_seq":"1","version":"1","updated_at_ms":{TIME_MS}}}}}"#
+    );
     // Backends may send numbers, and may leave the optional fields empty.
     let numbers = serde_json::json!({"message_id": 101, "expected_version": 0, "expected_content_epoch": 0});
-    let person_channel =
-        serde_json::json!({"channel_id": "u2", "channel_type": 1, "login_uid": "u1", "expected_content_epoch": "", "request_id": null});
+    let person_channel = serde_json::json!({"channel_id": "u2", "channel_type": 1, "login_uid": "u1",
+        "expected_content_epoch": "", "request_id": null});
     let rounded = serde_json::json!({"message_id": 1e18, "message_idstr": "101"});
     for overrides in [serde_json::json!({}), numbers, person_channel, rounded] {
         assert_eq!(server.post("/message/update", &edit_body(overrides)).await, (200, expected.clone()));
@@ -126,8 +134,9 @@ async fn refused_edit_has_error_code() {
 async fn message_updates_are_paged_by_cursor() {
     let server = test_server(test_config());
     let list_updates = async |extra_fields: &str| {
-        let (status, body) =
-            server.post("/channel/messageupdates", &format!(r#"{{"channel_id":"u2","channel_type":1,{extra_fields}}}"#)).await;
+        let (status, body) = server
+            .post("/channel/messageupdates", &format!(r#"{{"channel_id":"u2","channel_type":1,{extra_fields}}}"#))
+            .await;
         assert_eq!(status, 200, "{body}");
         serde_json::from_str::<serde_json::Value>(&body).unwrap()
     };
@@ -136,8 +145,15 @@ async fn message_updates_are_paged_by_cursor() {
     let reset = serde_json::json!({"updates": [], "next_update_cursor": cursor, "more": false, "reset_required": true});
     assert_eq!(list_updates(r#""login_uid":"u1""#).await, reset);
     assert_eq!(list_updates(r#""login_uid":"u1","update_cursor":"","limit":9"#).await, reset);
-    assert_eq!(list_updates(&format!(r#""login_uid":"u1","update_cursor":"1.{}""#, epoch + 1)).await, reset, "it is from before a restore");
-    assert_eq!(list_updates(&format!(r#""login_uid":"u1","update_cursor":"1.{epoch}""#)).await["reset_required"], false);
+    assert_eq!(
+        list_updates(&format!(r#""login_uid":"u1","update_cursor":"1.{}""#, epoch + 1)).await,
+        reset,
+        "it is from before a restore"
+    );
+    assert_eq!(
+        list_updates(&format!(r#""login_uid":"u1","update_cursor":"1.{epoch}""#)).await["reset_required"],
+        false
+    );
     let page = list_updates(r#""login_uid":"u1","update_cursor":"0""#).await;
     assert_eq!(
         (&page["next_update_cursor"], &page["more"], &page["reset_required"]),
@@ -147,7 +163,8 @@ async fn message_updates_are_paged_by_cursor() {
     assert_eq!((&update["message_idstr"], &update["payload"]), (&"101".into(), &"aG8=".into()));
     assert_eq!((&update["version"], &update["updated_at_ms"]), (&"2".into(), &TIME_MS.into()));
     assert_eq!(update["channel_id"], "u2", "as it was asked for");
-    let (status, response) = server.post("/channel/messageupdates", r#"{"channel_id":"g","channel_type":2,"update_cursor":"x"}"#).await;
+    let (status, response) =
+        server.post("/channel/messageupdates", r#"{"channel_id":"g","channel_type":2,"update_cursor":"x"}"#).await;
     assert!(status == 400 && response.contains(r#""code":"invalid_request""#), "{response}");
 }
 
@@ -175,7 +192,11 @@ async fn message_responses_carry_content_epoch() {
         (text("x-wk-content-epoch"), text("access-control-expose-headers"))
     };
     for path in ["/conversation/sync", "/channel/messagesync", "/message/update", "/channel/messageupdates"] {
-        assert_eq!(epoch_headers(path).await, (Some("1789300800001".to_owned()), Some("X-WK-Content-Epoch".to_owned())), "{path}");
+        assert_eq!(
+            epoch_headers(path).await,
+            (Some("1789300800001".to_owned()), Some("X-WK-Content-Epoch".to_owned())),
+            "{path}"
+        );
     }
     assert_eq!(epoch_headers("/message/send").await, (None, None), "sending costs no more than before");
 }

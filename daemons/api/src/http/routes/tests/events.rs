@@ -13,12 +13,14 @@ async fn events_are_routed_to_the_channel_owner() {
     );
     assert_eq!(server.post("/message/event", EVENT_BODY).await, (200, accepted.into()));
     // The sender is that of the message, which is found by its `client_msg_no`.
-    let stream = r#"{"from_uid":"robot","channel_id":"u2","channel_type":1,"is_stream":1,"client_msg_no":"n","payload":"aGk="}"#;
+    let stream =
+        r#"{"from_uid":"robot","channel_id":"u2","channel_type":1,"is_stream":1,"client_msg_no":"n","payload":"aGk="}"#;
     assert_eq!(server.post("/message/send", stream).await.0, 200);
     let finish = EVENT_BODY.replace(r#""from_uid":"bot","#, "").replace("stream.delta", "Stream.Finish");
     assert_eq!(server.post("/message/event", &finish).await.0, 200);
     let text = r#"{"kind":"text", "delta":"a"}"#;
-    let event = |channel: &str, from: &str, key: &str| (channel.to_owned(), from.to_owned(), key.to_owned(), text.to_owned());
+    let event =
+        |channel: &str, from: &str, key: &str| (channel.to_owned(), from.to_owned(), key.to_owned(), text.to_owned());
     assert_eq!(*server.fake.events.lock(), [event("u2@bot", "bot", "main"), event("u2@robot", "robot", "__finish__")]);
 }
 
@@ -52,8 +54,9 @@ async fn event_errors_match_the_original() {
 async fn event_for_unknown_message_is_detected() {
     let server = test_server(test_config());
     let group = wk_types::ChannelKey::new("g", wk_types::ChannelType::GROUP);
-    let is_unknown =
-        async |client_msg_no: &str| wk_business::events::append::is_message_missing(&*server.fake, &group, client_msg_no).await;
+    let is_unknown = async |client_msg_no: &str| {
+        wk_business::events::append::is_message_missing(&*server.fake, &group, client_msg_no).await
+    };
     assert_eq!((is_unknown("n1").await, is_unknown("mistyped").await), (false, true));
     server.fake.should_fail.store(true, Ordering::Relaxed);
     assert!(!is_unknown("mistyped").await, "it is not known");

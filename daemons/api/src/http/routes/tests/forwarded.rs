@@ -21,7 +21,8 @@ async fn send_without_client_msg_no_uses_the_forwarded_one() {
         send("/message/sendbatch", r#"{"from_uid":"u0","subscribers":["u1","u1"],"payload":"aGk="}"#).await;
     }
     let sent = server.fake.sent.lock();
-    let client_msg_nos: Vec<_> = sent.iter().map(|item| ChannelSend::decode(item).unwrap().message.client_msg_no.to_owned()).collect();
+    let client_msg_nos: Vec<_> =
+        sent.iter().map(|item| ChannelSend::decode(item).unwrap().message.client_msg_no.to_owned()).collect();
     let [first, retry] = [&client_msg_nos[..5], &client_msg_nos[5..]];
     assert_eq!(first, retry, "retries have the same numbers, so the cluster detects them");
     assert_eq!(first[..3], [client_msg_no, "mine", client_msg_no]);

@@ -7,7 +7,12 @@ use super::*;
 use crate::http::internal_api::InternalApi;
 
 fn request(method: &str, target: &str, body: &str) -> pb::Request {
-    pb::Request { method: method.into(), target: target.into(), headers: Vec::new(), body: body.as_bytes().to_vec().into() }
+    pb::Request {
+        method: method.into(),
+        target: target.into(),
+        headers: Vec::new(),
+        body: body.as_bytes().to_vec().into(),
+    }
 }
 
 #[tokio::test]

@@ -1,4 +1,5 @@
-//! Calls every route of the manager port as a read-only operator who may not read the texts of messages. New routes are included automatically.
+//! Calls every route of the manager port as a read-only operator who may not read the texts of messages. New routes are
+//! included automatically.
 
 use super::user_pages::get_page;
 use super::web_sessions::Browser;
@@ -14,7 +15,8 @@ const READ_ONLY_POST_PATHS: [&str; 1] = ["/cluster/channel/status"];
 /// Requests about the operator's own account, which are always allowed.
 const SELF_SERVICE_PATHS: [&str; 4] = ["/manager/login", "/web/login", "/web/sign-out", "/web/operators/password"];
 
-/// Returns the paths of all routes, with ids of the fake data as parameters. The router exposes its paths only in its `Debug` output.
+/// Returns the paths of all routes, with ids of the fake data as parameters. The router exposes its paths only in its
+/// `Debug` output.
 fn route_paths(router: &Router) -> Vec<String> {
     let text = format!("{router:?}");
     let paths = text.split("RouteId(").filter_map(|rest| rest.split_once("): \"")?.1.split('"').next());
@@ -25,8 +27,10 @@ fn route_paths(router: &Router) -> Vec<String> {
         name if name.starts_with('{') => "u1".to_owned(),
         name => name.to_owned(),
     };
-    let mut resolved: Vec<String> =
-        paths.filter(|path| path.starts_with('/')).map(|path| path.split('/').map(segment).collect::<Vec<_>>().join("/")).collect();
+    let mut resolved: Vec<String> = paths
+        .filter(|path| path.starts_with('/'))
+        .map(|path| path.split('/').map(segment).collect::<Vec<_>>().join("/"))
+        .collect();
     resolved.sort();
     resolved.dedup();
     resolved
@@ -42,11 +46,19 @@ impl ManagerPort {
     /// Opens the port in a browser where an operator with these rights has signed in. The node has a manager token.
     async fn with_rights(rights: &str) -> (Self, String) {
         let (mut server, monitor) = monitor::monitored_server("boss");
-        let auth = wk_config::Auth { users: vec![wk_config::Secret::new(format!("clerk:clerk:{rights}"))], ..wk_config::Auth::default() };
-        server.api.sign_in = Arc::new(Authenticator::open(&wk_config::Config { auth, ..config_with_operators() }, action_text::in_english));
-        let browser = Browser { router: checked_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
+        let auth = wk_config::Auth {
+            users: vec![wk_config::Secret::new(format!("clerk:clerk:{rights}"))],
+            ..wk_config::Auth::default()
+        };
+        server.api.sign_in = Arc::new(Authenticator::open(
+            &wk_config::Config { auth, ..config_with_operators() },
+            action_text::in_english,
+        ));
+        let browser =
+            Browser { router: checked_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
         assert_eq!(browser.sign_in("clerk", "clerk").await.0, 303);
-        let (_, _, response) = browser.request(Method::POST, "/manager/login", &[], r#"{"username":"clerk","password":"clerk"}"#).await;
+        let (_, _, response) =
+            browser.request(Method::POST, "/manager/login", &[], r#"{"username":"clerk","password":"clerk"}"#).await;
         let response: serde_json::Value = serde_json::from_str(&response).unwrap();
         let session = format!("Bearer {}", response["token"].as_str().unwrap());
         (Self { browser, fake: server.fake, monitor }, session)
@@ -77,7 +89,10 @@ async fn payloads_and_tokens_are_hidden_without_the_right() {
         let (status, response) = read_only.request(&Method::GET, path, &session, "").await;
         assert!(!response.contains(USER_TOKEN) && !response.contains(MESSAGE_PAYLOAD), "{path} {status}: {response}");
         let (_, response) = admin.request(&Method::GET, path, &admin_session, "").await;
-        assert!(!response.contains(USER_TOKEN), "{path} shows tokens to a caller without the manager token: {response}");
+        assert!(
+            !response.contains(USER_TOKEN),
+            "{path} shows tokens to a caller without the manager token: {response}"
+        );
         payloads_seen += usize::from(response.contains(MESSAGE_PAYLOAD));
     }
     assert!(payloads_seen > 0, "other operators read messages");
@@ -89,31 +104,49 @@ async fn payloads_and_tokens_are_hidden_without_the_right() {
 async fn read_only_operator_cannot_change_anything() {
     let (read_only, session) = ManagerPort::with_rights("[*:r,texts:none]").await;
     let csrf_token = get_page(&read_only.browser, "/web/session").await;
-    for path in route_paths(&read_only.browser.router).iter().filter(|path| !SELF_SERVICE_PATHS.contains(&path.as_str())) {
+    for path in
+        route_paths(&read_only.browser.router).iter().filter(|path| !SELF_SERVICE_PATHS.contains(&path.as_str()))
+    {
         let is_page = path.starts_with("/web");
         for method in [Method::POST, Method::PUT, Method::DELETE, Method::PATCH] {
             let body = if is_page { format!("form={csrf_token}&kind=2&id=g1&name=u1") } else { "{}".to_owned() };
             let (status, response) = read_only.request(&method, path, &session, &body).await;
             let flash = read_only.browser.take_cookies("wk_said");
-            let is_refused =
-                if is_page { flash.contains("may+not") || flash.contains("not+allowed") } else { response.contains(FORBIDDEN) };
+            let is_refused = if is_page {
+                flash.contains("may+not") || flash.contains("not+allowed")
+            } else {
+                response.contains(FORBIDDEN)
+            };
             let is_read_only = READ_ONLY_POST_PATHS.contains(&path.as_str()) && method == Method::POST;
-            assert!(is_refused || status == 405 || status == 404 || is_read_only, "{method} {path}: {status} {flash} {response}");
+            assert!(
+                is_refused || status == 405 || status == 404 || is_read_only,
+                "{method} {path}: {status} {flash} {response}"
+            );
         }
     }
     assert!(read_only.is_unchanged());
 }
 
-/// Without a configured token the business port trusts this machine, but shows no tokens. A plugin cannot send the manager token either.
+/// Without a configured token the business port trusts this machine, but shows no tokens. A plugin cannot send the
+/// manager token either.
 #[tokio::test]
 async fn user_tokens_require_the_manager_token() {
     for (configured, presented, is_visible) in [("", "", false), ("", "x", false), ("boss", "boss", true)] {
         let (server, _) = monitor::monitored_server(configured);
-        let request = Request::builder().uri("/cluster/devices").header("token", presented).body(Body::empty()).unwrap();
-        assert_eq!(status_and_body(server.call(request).await).await.1.contains(USER_TOKEN), is_visible, "{configured:?} {presented:?}");
+        let request =
+            Request::builder().uri("/cluster/devices").header("token", presented).body(Body::empty()).unwrap();
+        assert_eq!(
+            status_and_body(server.call(request).await).await.1.contains(USER_TOKEN),
+            is_visible,
+            "{configured:?} {presented:?}"
+        );
     }
     let (server, _) = monitor::monitored_server("boss");
-    let request = Request::builder().uri("/cluster/devices").extension(crate::http::auth::InternalRequest).body(Body::empty()).unwrap();
+    let request = Request::builder()
+        .uri("/cluster/devices")
+        .extension(crate::http::auth::InternalRequest)
+        .body(Body::empty())
+        .unwrap();
     let (status, response) = status_and_body(server.call(request).await).await;
     assert!(status == 200 && !response.contains(USER_TOKEN), "{response}");
 }

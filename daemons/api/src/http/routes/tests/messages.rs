@@ -2,11 +2,13 @@
 
 use super::*;
 
-/// Large alternative ids of the messages 1 to 3. The first two are rounded to the same double. A double represents only the first one exactly.
-pub(super) const LARGE_IDS: [i64; 3] = [2_134_882_005_774_475_264, 2_134_882_005_774_475_265, 2_134_882_005_774_476_289];
+/// Large alternative ids of the messages 1 to 3. The first two are rounded to the same double. A double represents only
+/// the first one exactly.
+pub(super) const LARGE_IDS: [i64; 3] =
+    [2_134_882_005_774_475_264, 2_134_882_005_774_475_265, 2_134_882_005_774_476_289];
 
-/// Fake lookup. Every channel except `none` has three messages, with the ids 101 to 103 and the `client_msg_no` values `n1`, `n2`, `n1`. Each answer has at
-/// most one message.
+/// Fake lookup. Every channel except `none` has three messages, with the ids 101 to 103 and the `client_msg_no` values
+/// `n1`, `n2`, `n1`. Each answer has at most one message.
 pub(super) fn fake_find(request: &pb::FindRequest) -> Result<pb::FindReply, NodeError> {
     if !request.ranges.is_empty() {
         let is_in_range = |id: &i64| request.ranges.iter().any(|range| (range.first..=range.last).contains(id));
@@ -14,8 +16,15 @@ pub(super) fn fake_find(request: &pb::FindRequest) -> Result<pb::FindReply, Node
     }
     let seq = match (request.seqs.first(), request.message_ids.first(), request.client_msg_nos.first()) {
         (Some(seq), ..) => Some(*seq),
-        (_, Some(id), _) => LARGE_IDS.iter().zip(1..).find(|(large, _)| *large == id).map(|(_, seq)| seq).or(u32::try_from(*id - 100).ok()),
-        (.., Some(client_msg_no)) => [("n1", 3), ("n2", 2)].into_iter().find(|(known, _)| known == client_msg_no).map(|(_, seq)| seq),
+        (_, Some(id), _) => LARGE_IDS
+            .iter()
+            .zip(1..)
+            .find(|(large, _)| *large == id)
+            .map(|(_, seq)| seq)
+            .or(u32::try_from(*id - 100).ok()),
+        (.., Some(client_msg_no)) => {
+            [("n1", 3), ("n2", 2)].into_iter().find(|(known, _)| known == client_msg_no).map(|(_, seq)| seq)
+        }
         _ => unreachable!("a question names something"),
     };
     let is_channel = |id: &str| request.channel.as_ref().is_some_and(|channel| channel.id == id);
@@ -75,7 +84,9 @@ async fn finds_one_message_by_id_or_client_msg_no() {
     assert_found(server.post("/message", &body_with(r#","message_id":102"#)).await, 2);
     assert_found(server.post("/message", &body_with(r#","client_msg_no":"n1""#)).await, 3);
     assert_found(server.post("/message", &body_with(r#","client_msg_no":"n1","message_id":101"#)).await, 1);
-    for extra_fields in ["", r#","message_id":999"#, r#","client_msg_no":"x""#, r#","client_msg_no":"n1","message_id":102"#] {
+    for extra_fields in
+        ["", r#","message_id":999"#, r#","client_msg_no":"x""#, r#","client_msg_no":"n1","message_id":102"#]
+    {
         assert_eq!(server.post("/message", &body_with(extra_fields)).await, not_found, "{extra_fields}");
     }
     assert_eq!(server.post("/message", "{}").await, refusal("channel_id不能为空！"));
@@ -84,9 +95,11 @@ async fn finds_one_message_by_id_or_client_msg_no() {
 
     assert_found(server.get("/message/byclientmsgno?channel_id=a@b&channel_type=1&client_msg_no=n2").await, 2);
     assert_eq!(server.get("/message/byclientmsgno?channel_id=none&channel_type=2&client_msg_no=n2").await, not_found);
-    for (query, text) in
-        [("", "channel_id不能为空"), ("?channel_id=g", "channel_type不能为0"), ("?channel_id=g&channel_type=2", "client_msg_no不能为空")]
-    {
+    for (query, text) in [
+        ("", "channel_id不能为空"),
+        ("?channel_id=g", "channel_type不能为0"),
+        ("?channel_id=g&channel_type=2", "client_msg_no不能为空"),
+    ] {
         assert_eq!(server.get(&format!("/message/byclientmsgno{query}")).await, refusal(text));
     }
 }
@@ -118,10 +131,17 @@ async fn id_may_be_string_and_ambiguous_rounding_is_rejected() {
         }
         let many = body.replace("id\":", "ids\":[").replace("idstr\":", "idstrs\":[") + "]";
         assert_eq!(seqs(&server.post("/messages", &body_with(&many)).await.1), [seq], "{many}");
-        assert_eq!(server.post("/messages/delete", &body_with(&many)).await, (200, r#"{"status":200,"deleted":1}"#.into()), "{many}");
+        assert_eq!(
+            server.post("/messages/delete", &body_with(&many)).await,
+            (200, r#"{"status":200,"deleted":1}"#.into()),
+            "{many}"
+        );
     }
-    for (path, name) in [("/message", r#""message_id":"#), ("/messages", r#""message_ids":["#), ("/messages/delete", r#""message_ids":["#)]
-    {
+    for (path, name) in [
+        ("/message", r#""message_id":"#),
+        ("/messages", r#""message_ids":["#),
+        ("/messages/delete", r#""message_ids":["#),
+    ] {
         let end = if name.ends_with('[') { "]" } else { "" };
         let (status, text) = server.post(path, &body_with(&format!("{name}{}{end}", rounded[0]))).await;
         assert!(
@@ -139,7 +159,10 @@ async fn messages_are_sent() {
     assert_eq!(server.post("/message/send", body).await, (200, response.into()));
     let sent = server.fake.sent.lock().remove(0);
     let item = ChannelSend::decode(&sent).unwrap();
-    assert_eq!((item.channel_id, item.message.message_id, item.message.flags, item.message.payload), ("u2@u1", 1, 2, &b"hi"[..]));
+    assert_eq!(
+        (item.channel_id, item.message.message_id, item.message.flags, item.message.payload),
+        ("u2@u1", 1, 2, &b"hi"[..])
+    );
 
     let duplicate = body.replace(r#""n""#, r#""twice""#);
     let first = r#"{"status":200,"data":{"client_msg_no":"twice","message_id":9,"message_idstr":"9"}}"#;
@@ -169,7 +192,11 @@ async fn messages_are_sent() {
     for spam in [command, online].map(|body| body.replace("aGk=", "c3BhbQ==")) {
         let (status, response) = server.post("/message/send", &spam).await;
         let response: serde_json::Value = serde_json::from_str(&response).unwrap();
-        assert_eq!((status, &response["status"], &response["data"]["reason"]), (200, &200.into(), &11.into()), "{spam}");
+        assert_eq!(
+            (status, &response["status"], &response["data"]["reason"]),
+            (200, &200.into(), &11.into()),
+            "{spam}"
+        );
     }
 
     server.fake.should_fail.store(true, Ordering::Relaxed);
@@ -186,7 +213,10 @@ async fn messages_are_read() {
     let query = r#"{"login_uid":"u1","channel_id":"u2","channel_type":1,"limit":1}"#;
     let synced = format!(r#"{{"start_message_seq":0,"end_message_seq":0,"more":1,"messages":[{message}]}}"#);
     assert_eq!(server.post("/channel/messagesync", query).await, (200, synced));
-    assert_eq!(server.get("/channel/max_message_seq?channel_id=g1&channel_type=2").await, (200, r#"{"message_seq":2}"#.into()));
+    assert_eq!(
+        server.get("/channel/max_message_seq?channel_id=g1&channel_type=2").await,
+        (200, r#"{"message_seq":2}"#.into())
+    );
     let last = server.get("/channel/last_message?channel_id=u2&channel_type=1&login_uid=u1").await;
     assert_eq!(last, (200, message.into()));
     // The first of several values counts. Unknown and broken parameters are ignored.
@@ -206,7 +236,10 @@ async fn slow_batch_reports_unsent_receivers() {
     let response: serde_json::Value = serde_json::from_str(&response).unwrap();
     // 64 messages start every 4 s, the last ones after 16 s.
     assert_eq!((status, server.fake.sent.lock().len()), (200, 320));
-    assert_eq!((&response["fail_uids"], &response["reason"][79]), (&serde_json::json!(uids[320..]), &"系统繁忙，请稍后重试！".into()));
+    assert_eq!(
+        (&response["fail_uids"], &response["reason"][79]),
+        (&serde_json::json!(uids[320..]), &"系统繁忙，请稍后重试！".into())
+    );
 }
 
 #[tokio::test(start_paused = true)]

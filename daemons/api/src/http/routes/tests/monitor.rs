@@ -12,7 +12,8 @@ use super::*;
 pub(super) struct FakeMonitor {
     connection_requests: Mutex<Vec<gateway::ConnectionsRequest>>,
     kicks: Mutex<Vec<worker::KickRequest>>,
-    /// Simulates an older release: gateways cannot list their connections, and the cluster daemon cannot sort rows by age.
+    /// Simulates an older release: gateways cannot list their connections, and the cluster daemon cannot sort rows by
+    /// age.
     pub(super) is_old_release: AtomicBool,
     /// Channels whose tags were dropped.
     pub(super) dropped_tags: Mutex<Vec<String>>,
@@ -27,7 +28,10 @@ impl FakeMonitor {
 
 #[tonic::async_trait]
 impl Monitor for FakeMonitor {
-    async fn connections(&self, request: gateway::ConnectionsRequest) -> Result<Vec<gateway::ConnectionsReply>, NodeError> {
+    async fn connections(
+        &self,
+        request: gateway::ConnectionsRequest,
+    ) -> Result<Vec<gateway::ConnectionsReply>, NodeError> {
         if request.uid == "nobody answers" || self.is_old_release.load(Ordering::Relaxed) {
             return Err(NodeError::NoMessageId);
         }
@@ -65,7 +69,11 @@ impl Monitor for FakeMonitor {
             count: 28,
             ..Default::default()
         };
-        let refused = ["u3", "<b>"].into_iter().filter(|uid| request.uid.is_empty() || request.uid == *uid).map(wrong_token).collect();
+        let refused = ["u3", "<b>"]
+            .into_iter()
+            .filter(|uid| request.uid.is_empty() || request.uid == *uid)
+            .map(wrong_token)
+            .collect();
         (vec![worker::LoginsReply { online: 2, refused, ..Default::default() }], vec!["worker.user@1".parse().unwrap()])
     }
 
@@ -109,7 +117,11 @@ impl Monitor for FakeMonitor {
     }
 
     async fn newest(&self, request: pb::NewestRequest) -> Result<pb::NewestReply, NodeError> {
-        if self.is_old_release.load(Ordering::Relaxed) { Err(NodeError::ClusterOutdated) } else { Ok(cluster::fake_newest(&request)) }
+        if self.is_old_release.load(Ordering::Relaxed) {
+            Err(NodeError::ClusterOutdated)
+        } else {
+            Ok(cluster::fake_newest(&request))
+        }
     }
 
     async fn channel_extent(&self, _: pb::ChannelRef) -> Result<pb::ExtentReply, NodeError> {
@@ -121,8 +133,12 @@ impl Monitor for FakeMonitor {
     }
 
     async fn traces(&self, message_id: i64) -> Vec<ProcessTrace> {
-        let refused = self.refused_messages().await.into_iter().filter(|message| message.message_id == message_id).collect();
-        vec![ProcessTrace { process: "gateway@0".parse().unwrap(), reply: TraceReply { on: true, refused, ..TraceReply::default() } }]
+        let refused =
+            self.refused_messages().await.into_iter().filter(|message| message.message_id == message_id).collect();
+        vec![ProcessTrace {
+            process: "gateway@0".parse().unwrap(),
+            reply: TraceReply { on: true, refused, ..TraceReply::default() },
+        }]
     }
 
     async fn refused_messages(&self) -> Vec<RefusedMessage> {
@@ -130,7 +146,15 @@ impl Monitor for FakeMonitor {
         let from_uid = "carla".into();
         let channel_id = "g1".into();
         let client_msg_no = "no-1".into();
-        vec![RefusedMessage { message_id: 1 << 60, from_uid, channel_id, channel_type: 2, client_msg_no, reason, by: String::new() }]
+        vec![RefusedMessage {
+            message_id: 1 << 60,
+            from_uid,
+            channel_id,
+            channel_type: 2,
+            client_msg_no,
+            reason,
+            by: String::new(),
+        }]
     }
 
     async fn metrics(&self) -> Vec<ProcessMetrics> {
@@ -139,7 +163,8 @@ impl Monitor for FakeMonitor {
 }
 
 pub(super) fn monitored_server(token: &str) -> (TestServer, Arc<FakeMonitor>) {
-    let mut test_server = test_server(Config { node: NodeId(23), manager_token: wk_config::Secret::new(token), ..test_config() });
+    let mut test_server =
+        test_server(Config { node: NodeId(23), manager_token: wk_config::Secret::new(token), ..test_config() });
     let monitor = Arc::new(FakeMonitor::default());
     test_server.api.monitor = Arc::clone(&monitor) as Arc<dyn Monitor>;
     test_server.router = checked_business_router(test_server.api.clone());
@@ -153,16 +178,25 @@ async fn connz_merges_all_gateways() {
     let list: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!((status, &list["total"], &list["offset"], &list["limit"]), (200, &4.into(), &1.into(), &1.into()));
     let conn = &list["connections"][0];
-    assert_eq!((&conn["id"], &conn["uid"], &conn["port"], &conn["device"]), (&2.into(), &"u2".into(), &99.into(), &"Web(从)".into()));
+    assert_eq!(
+        (&conn["id"], &conn["uid"], &conn["port"], &conn["device"]),
+        (&2.into(), &"u2".into(), &99.into(), &"Web(从)".into())
+    );
     assert_eq!(list["connections"].as_array().unwrap().len(), 1);
     let request = monitor.connection_requests.lock().remove(0);
-    assert_eq!((request.uid.as_str(), request.sort(), request.descending, request.limit), ("u", gateway::SortBy::Id, true, 2));
+    assert_eq!(
+        (request.uid.as_str(), request.sort(), request.descending, request.limit),
+        ("u", gateway::SortBy::Id, true, 2)
+    );
     let (_, body) = server.get("/connz?limit=-1&offset=x").await;
     assert!(body.contains(r#""offset":0,"limit":20}"#), "{body}");
     assert_eq!(server.get("/connz?node_id=77").await, refusal("节点不存在！"));
     assert_eq!(server.get("/connz?uid=nobody%20answers").await, refusal("获取连接失败！"));
     let (_, body) = server.get("/connz?offset=4294967295&limit=99999999999").await;
-    assert!(body.starts_with(r#"{"connections":[],"#) && body.ends_with(r#""offset":4294967295,"limit":1000}"#), "{body}");
+    assert!(
+        body.starts_with(r#"{"connections":[],"#) && body.ends_with(r#""offset":4294967295,"limit":1000}"#),
+        "{body}"
+    );
     let too_deep = "offset + limit is at most 10000: narrow the list with uid";
     assert_eq!(server.get("/connz?uid=many&offset=9990").await, refusal(too_deep));
 }
@@ -171,17 +205,28 @@ async fn connz_merges_all_gateways() {
 async fn kick_and_remove_close_one_connection() {
     let (server, monitor) = monitored_server("");
     assert_eq!(server.post("/conn/kick", r#"{"uid":"u1","conn_id":5}"#).await, (200, OK_BODY.into()));
-    assert_eq!(server.post("/conn/remove", r#"{"uid":"u1","conn_id":5,"node_id":23,"op_node_id":23}"#).await, (200, OK_BODY.into()));
+    assert_eq!(
+        server.post("/conn/remove", r#"{"uid":"u1","conn_id":5,"node_id":23,"op_node_id":23}"#).await,
+        (200, OK_BODY.into())
+    );
     let conn = 23 << 54 | 5;
     let kick = |silent| worker::KickRequest { uid: "u1".into(), conn, silent };
     assert_eq!(std::mem::take(&mut *monitor.kicks.lock()), [kick(false), kick(true)]);
     assert_eq!(server.post("/conn/kick", r#"{"uid":"u1","conn_id":5,"node_id":77}"#).await, (200, OK_BODY.into()));
     let remote_kick = worker::KickRequest { conn: 77 << 54 | 5, ..kick(false) };
-    assert_eq!(std::mem::take(&mut *monitor.kicks.lock()), [remote_kick], "its user worker knows connections of all nodes");
+    assert_eq!(
+        std::mem::take(&mut *monitor.kicks.lock()),
+        [remote_kick],
+        "its user worker knows connections of all nodes"
+    );
     for path in ["/conn/kick", "/conn/remove"] {
         for unknown_node in [1024, 1024 + 23, 65_536, 65_536 + 23] {
             let request = format!(r#"{{"uid":"u1","conn_id":5,"node_id":{unknown_node}}}"#);
-            assert_eq!(server.post(path, &request).await, (200, OK_BODY.into()), "as for any connection that is not there");
+            assert_eq!(
+                server.post(path, &request).await,
+                (200, OK_BODY.into()),
+                "as for any connection that is not there"
+            );
         }
         assert_eq!(server.post(path, r#"{"uid":"u1"}"#).await, refusal("conn_id is 0"));
         assert_eq!(server.post(path, r#"{"conn_id":9,"op_node_id":77}"#).await, refusal("node not found"));
@@ -203,7 +248,10 @@ async fn varz_reports_node_statistics() {
         }
     };
     let (status, varz) = send("/varz").await;
-    assert_eq!((status, &varz["server_id"], &varz["connections"], &varz["manager_token_on"]), (200, &"23".into(), &4.into(), &1.into()));
+    assert_eq!(
+        (status, &varz["server_id"], &varz["connections"], &varz["manager_token_on"]),
+        (200, &"23".into(), &4.into(), &1.into())
+    );
     assert!(varz.get("conns").is_none(), "{varz}");
     let (_, varz) = send("/varz?show=conn&conn_limit=1").await;
     assert_eq!(varz["conns"].as_array().unwrap().len(), 1);
@@ -214,11 +262,14 @@ async fn varz_reports_node_statistics() {
 
 #[tokio::test]
 async fn manager_port_requires_the_token() {
-    for (configured, presented, status) in [("", "", 401), ("", "x", 401), ("boss", "", 401), ("boss", "bos", 401), ("boss", "boss", 200)] {
+    for (configured, presented, status) in
+        [("", "", 401), ("", "x", 401), ("boss", "", 401), ("boss", "bos", 401), ("boss", "boss", 200)]
+    {
         let (server, _) = monitored_server(configured);
         let router = checked_manager_router(server.api.clone(), Path::new("/nowhere"));
         let send = |method: Method, path: &str| {
-            let request = Request::builder().method(method).uri(path).header("token", presented).body(Body::empty()).unwrap();
+            let request =
+                Request::builder().method(method).uri(path).header("token", presented).body(Body::empty()).unwrap();
             let router = router.clone();
             async move { router.oneshot(request).await.unwrap() }
         };

@@ -13,7 +13,8 @@ use super::*;
 /// Paths for browsers, for Prometheus, or of a plugin. They are not in the document.
 const UNDOCUMENTED_PATHS: [&str; 5] = ["/", "/docs", "/web", "/metrics", "/plugins/{no}"];
 
-static SPEC: LazyLock<Spec> = LazyLock::new(|| Spec::new(docs::finalize(&super::super::documented_routes().into_openapi())));
+static SPEC: LazyLock<Spec> =
+    LazyLock::new(|| Spec::new(super::super::docs::finalize(&super::super::documented_routes().into_openapi())));
 
 /// The OpenAPI document, with a compiled schema for each location that has one.
 struct Spec {
@@ -39,7 +40,8 @@ impl Spec {
                 schema["unevaluatedProperties"] = false.into();
             }
         }
-        strict["$defs"] = found.iter().enumerate().map(|(index, (_, schema))| (index.to_string(), (*schema).clone())).collect();
+        strict["$defs"] =
+            found.iter().enumerate().map(|(index, (_, schema))| (index.to_string(), (*schema).clone())).collect();
         compiler.add_resource("http://wk/description.json", strict).unwrap();
         for (index, (location, _)) in found.into_iter().enumerate() {
             let schema = compiler.compile(&format!("http://wk/description.json#/$defs/{index}"), &mut schemas).unwrap();
@@ -50,7 +52,9 @@ impl Spec {
 
     /// Returns what is wrong with a value for the schema at this location. `None`: it is valid.
     fn validation_error(&self, location: &str, value: &Value) -> Option<String> {
-        let Some(schema) = self.by_location.get(location) else { return Some(format!("{location} has no schema, but a value: {value}")) };
+        let Some(schema) = self.by_location.get(location) else {
+            return Some(format!("{location} has no schema, but a value: {value}"));
+        };
         self.schemas.validate(value, *schema).err().map(|err| format!("{location}: {err:#}\n{value}"))
     }
 
@@ -74,9 +78,10 @@ fn collect_schemas<'a>(value: &'a Value, location: &str, found: &mut Vec<(String
                 }
             }
         }
-        Value::Array(items) => {
-            items.iter().enumerate().for_each(|(index, item)| collect_schemas(item, &format!("{location} {index}"), found))
-        }
+        Value::Array(items) => items
+            .iter()
+            .enumerate()
+            .for_each(|(index, item)| collect_schemas(item, &format!("{location} {index}"), found)),
         _ => {}
     }
 }
@@ -100,7 +105,8 @@ pub(super) async fn validate_response(request: Request, next: Next) -> Response 
     let path = request.extensions().get::<MatchedPath>().map(|path| path.as_str().to_owned());
     let (head, body) = next.run(request).await.into_parts();
     let body = axum::body::to_bytes(body, 16 << 20).await.unwrap();
-    let is_undocumented = |path: &str| UNDOCUMENTED_PATHS.iter().any(|other| path == *other || path.starts_with(&format!("{other}/")));
+    let is_undocumented =
+        |path: &str| UNDOCUMENTED_PATHS.iter().any(|other| path == *other || path.starts_with(&format!("{other}/")));
     if let Some(path) = path.filter(|path| !is_undocumented(path))
         && let Ok(json_body) = serde_json::from_slice::<Value>(&body)
     {
@@ -108,8 +114,10 @@ pub(super) async fn validate_response(request: Request, next: Next) -> Response 
         assert!(item.is_object(), "{path} is not in the description");
         let responses = &item[&method]["responses"];
         let status = if responses.get(head.status.as_str()).is_some() { head.status.as_str() } else { "default" };
-        // COMPAT: two answers are not in the document: the answer to an empty `/user/onlinestatus`, and the 401 of the manager port.
-        let is_exception = path == "/user/onlinestatus" && json_body == json!({"status": 200}) || json_body.get("error").is_some();
+        // COMPAT: two answers are not in the document: the answer to an empty `/user/onlinestatus`, and the 401 of the
+        // manager port.
+        let is_exception =
+            path == "/user/onlinestatus" && json_body == json!({"status": 200}) || json_body.get("error").is_some();
         let location = format!("/paths {path} {method} responses {status} content application/json");
         // A request with a wrong method has no documented answers.
         if !is_exception && responses.is_object() {
@@ -135,10 +143,15 @@ fn spec_has_unique_ids_descriptions_and_valid_examples() {
         let location = format!("/paths {path} {method}");
         for (index, parameter) in operation["parameters"].as_array().into_iter().flatten().enumerate() {
             let example = parameter.get("example").or_else(|| parameter["schema"].get("example"));
-            errors.extend(SPEC.validation_error(&format!("{location} parameters {index}"), example.unwrap_or(&Value::Null)));
+            errors.extend(
+                SPEC.validation_error(&format!("{location} parameters {index}"), example.unwrap_or(&Value::Null)),
+            );
         }
         if operation.get("requestBody").is_some() {
-            errors.extend(SPEC.validation_error(&format!("{location} requestBody content application/json"), &example_body(operation)));
+            errors.extend(SPEC.validation_error(
+                &format!("{location} requestBody content application/json"),
+                &example_body(operation),
+            ));
         }
     }
     assert!(ids.len() > 100 && errors.is_empty(), "{}", errors.join("\n"));
@@ -147,12 +160,13 @@ fn spec_has_unique_ids_descriptions_and_valid_examples() {
 /// Returns the example body of a request.
 fn example_body(operation: &Value) -> Value {
     let content = &operation["requestBody"]["content"]["application/json"];
-    let schema = content["schema"]["$ref"].as_str().and_then(|name| SPEC.document.pointer(name.trim_start_matches('#')));
+    let schema =
+        content["schema"]["$ref"].as_str().and_then(|name| SPEC.document.pointer(name.trim_start_matches('#')));
     content.get("example").or_else(|| schema?.get("example")).cloned().unwrap_or_default()
 }
 
-/// Fields that are usually needed, but are not marked as required. Either another field can replace them, or their schema is shared with a route that
-/// does not need them.
+/// Fields that are usually needed, but are not marked as required. Either another field can replace them, or their
+/// schema is shared with a route that does not need them.
 const CONDITIONALLY_REQUIRED: [&str; 6] = [
     "/message/send channel_id",
     "/cluster/logs slot",
@@ -176,7 +190,8 @@ async fn required_fields_match_validation() {
         checked += 1;
         for (name, is_required) in &request.fields {
             let (is_refused, field) = (request.send_without(&server, name).await != 200, format!("{path} {name}"));
-            let is_exception = if is_refused { CONDITIONALLY_REQUIRED.contains(&&*field) } else { ID_FIELDS.contains(&&**name) };
+            let is_exception =
+                if is_refused { CONDITIONALLY_REQUIRED.contains(&&*field) } else { ID_FIELDS.contains(&&**name) };
             if is_refused != *is_required && !is_exception {
                 errors.push(format!("{field}: refused when it is missing: {is_refused}"));
             }
@@ -212,7 +227,10 @@ impl ExampleRequest {
             }
         }
         let schema = &operation["requestBody"]["content"]["application/json"]["schema"]["$ref"];
-        let schema = schema.as_str().and_then(|name| SPEC.document.pointer(name.trim_start_matches('#'))).unwrap_or(&Value::Null);
+        let schema = schema
+            .as_str()
+            .and_then(|name| SPEC.document.pointer(name.trim_start_matches('#')))
+            .unwrap_or(&Value::Null);
         let is_required = |name: &String| schema["required"].as_array().unwrap().contains(&json!(name));
         fields.extend(body.as_object().into_iter().flatten().map(|(name, _)| (name.clone(), is_required(name))));
         Self { method: method.to_uppercase().parse().unwrap(), path, query, body, fields }
@@ -220,7 +238,8 @@ impl ExampleRequest {
 
     /// Sends the request without one field. Returns the status of the answer.
     async fn send_without(&self, test_server: &TestServer, omitted: &str) -> u16 {
-        let query = self.query.iter().filter(|(name, _)| name != omitted).map(|(name, value)| format!("{name}={value}"));
+        let query =
+            self.query.iter().filter(|(name, _)| name != omitted).map(|(name, value)| format!("{name}={value}"));
         let path = format!("{}?{}", self.path, query.collect::<Vec<_>>().join("&"));
         let mut body = self.body.clone();
         if let Some(fields) = body.as_object_mut() {

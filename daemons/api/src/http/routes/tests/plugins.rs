@@ -7,7 +7,10 @@ use wk_proto::Binding;
 use super::*;
 
 /// Fake scan: applies the commands, and returns the resulting bindings in pages of two.
-pub(super) fn fake_scan(commands: &[(&'static str, String, Vec<pb::Command>)], request: &pb::ScanRequest) -> pb::ScanReply {
+pub(super) fn fake_scan(
+    commands: &[(&'static str, String, Vec<pb::Command>)],
+    request: &pb::ScanRequest,
+) -> pb::ScanReply {
     let mut members = BTreeSet::new();
     for command in commands.iter().flat_map(|(_, _, commands)| commands) {
         match &command.change {
@@ -17,12 +20,17 @@ pub(super) fn fake_scan(commands: &[(&'static str, String, Vec<pb::Command>)], r
         }
     }
     let remaining: Vec<_> = members.into_iter().filter(|member| *member > request.after).collect();
-    let member = |uid: &String| pb::Member { uid: uid.clone(), created_at_ms: 1, updated_at_ms: i64::from(uid.starts_with("ab")) };
+    let member = |uid: &String| pb::Member {
+        uid: uid.clone(),
+        created_at_ms: 1,
+        updated_at_ms: i64::from(uid.starts_with("ab")),
+    };
     pb::ScanReply { members: remaining.iter().take(2).map(member).collect(), more: remaining.len() > 2 }
 }
 
 async fn call_with_token(router: &Router, method: Method, path: &str, body: &str) -> (u16, String) {
-    let request = Request::builder().method(method).uri(path).header("token", "boss").body(Body::from(body.to_owned())).unwrap();
+    let request =
+        Request::builder().method(method).uri(path).header("token", "boss").body(Body::from(body.to_owned())).unwrap();
     status_and_body(router.clone().oneshot(request).await.unwrap()).await
 }
 
@@ -34,7 +42,10 @@ async fn bindings_change_on_manager_port_and_list_on_both() {
     for path in ["/plugin/bind", "/plugin/unbind", "/plugin/uninstall", "/pluginconfig/x"] {
         assert_eq!(call_with_token(&server.router, Method::POST, path, "{}").await, forbidden, "{path}");
     }
-    assert_eq!(call_with_token(&manager, Method::POST, "/plugin/bind", r#"{"uid":"a"}"#).await, refusal("plugin_no and uid is required"));
+    assert_eq!(
+        call_with_token(&manager, Method::POST, "/plugin/bind", r#"{"uid":"a"}"#).await,
+        refusal("plugin_no and uid is required")
+    );
     for (uid, plugin_no) in [("a", "p1"), ("a", "p2"), ("a", "p3"), ("ab", "p1"), ("b", "p1")] {
         let body = serde_json::json!({"uid": uid, "plugin_no": plugin_no}).to_string();
         assert_eq!(call_with_token(&manager, Method::POST, "/plugin/bind", &body).await, (200, OK_BODY.into()));
@@ -44,19 +55,28 @@ async fn bindings_change_on_manager_port_and_list_on_both() {
         assert_eq!(status, 200);
         let list: Vec<serde_json::Value> = serde_json::from_str(&body).unwrap();
         list.iter()
-            .map(|bindings| format!("{}-{}", bindings["uid"].as_str().unwrap(), bindings["plugin_no"].as_str().unwrap()))
+            .map(|bindings| {
+                format!("{}-{}", bindings["uid"].as_str().unwrap(), bindings["plugin_no"].as_str().unwrap())
+            })
             .collect::<Vec<_>>()
     };
     assert_eq!(bindings("?uid=a").await, ["a-p1", "a-p2", "a-p3"]);
     assert_eq!(bindings("?plugin_no=p1").await, ["a-p1", "ab-p1", "b-p1"]);
     assert_eq!(bindings("?plugin_no=p2&uid=b").await, Vec::<String>::new());
-    assert_eq!(call_with_token(&manager, Method::POST, "/plugin/unbind", r#"{"uid":"a","plugin_no":"p1"}"#).await, (200, OK_BODY.into()));
-    assert_eq!(bindings("").await, ["a-p2", "a-p3", "ab-p1", "b-p1"]);
     assert_eq!(
-        call_with_token(&server.router, Method::POST, "/user/update_plugin_no", r#"{"uid":"c","plugin_no":"p1"}"#).await,
+        call_with_token(&manager, Method::POST, "/plugin/unbind", r#"{"uid":"a","plugin_no":"p1"}"#).await,
         (200, OK_BODY.into())
     );
-    assert_eq!(call_with_token(&server.router, Method::POST, "/user/update_plugin_no", "{}").await, (200, OK_BODY.into()));
+    assert_eq!(bindings("").await, ["a-p2", "a-p3", "ab-p1", "b-p1"]);
+    assert_eq!(
+        call_with_token(&server.router, Method::POST, "/user/update_plugin_no", r#"{"uid":"c","plugin_no":"p1"}"#)
+            .await,
+        (200, OK_BODY.into())
+    );
+    assert_eq!(
+        call_with_token(&server.router, Method::POST, "/user/update_plugin_no", "{}").await,
+        (200, OK_BODY.into())
+    );
     assert_eq!(bindings("?uid=c").await, ["c-p1"]);
     let binding = Binding { uid: "c".into(), plugin_no: "p1".into() };
     assert_eq!(server.fake.commands.lock().last().unwrap().2, [binding.to_command(true)]);
@@ -82,7 +102,10 @@ async fn plugin_routes_accept_null_and_unknown_fields() {
     // This error means that the request itself was accepted.
     let no_host = refusal("the plugin host does not run");
     let plugin_body = r#"{"plugin_no":"wk.x","node_id":null,"trace":1}"#;
-    assert_eq!(call_with_token(&manager, Method::POST, "/plugin/install", r#"{"url":"http://host/a.wkp","trace":1}"#).await, no_host);
+    assert_eq!(
+        call_with_token(&manager, Method::POST, "/plugin/install", r#"{"url":"http://host/a.wkp","trace":1}"#).await,
+        no_host
+    );
     for path in ["/plugin/restart", "/plugin/enable", "/plugin/disable"] {
         assert_eq!(call_with_token(&manager, Method::POST, path, plugin_body).await, no_host, "{path}");
     }

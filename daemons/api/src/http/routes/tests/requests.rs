@@ -24,7 +24,8 @@ async fn error_texts_match_the_specification() {
         (
             "/channel",
             r#"{"ban":true}"#.into(),
-            "数据格式有误！: json: cannot unmarshal bool into Go struct field channelCreateReq.channelInfoReq.ban of type int",
+            "数据格式有误！: json: cannot unmarshal bool into Go struct field channelCreateReq.channelInfoReq.ban of \
+             type int",
         ),
         ("/channel/info", "x".into(), "数据格式有误！"),
         ("/channel/delete", format!("{{{person}}}"), "个人频道不支持添加订阅者！"),
@@ -32,7 +33,11 @@ async fn error_texts_match_the_specification() {
         ("/channel/subscriber_add", r#"{"channel_id":"g&"}"#.into(), "频道ID不能包含特殊字符！"),
         ("/channel/subscriber_add", format!("{{{group},\"subscribers\":[\" \",\"\"]}}"), "订阅者不能为空！"),
         ("/channel/subscriber_add", format!("{{{person},\"subscribers\":[\"u2\"]}}"), "个人频道不支持添加订阅者！"),
-        ("/channel/subscriber_add", format!("{{{group},\"subscribers\":[\"u2\"],\"temp_subscriber\":1}}"), "新版本临时订阅者已不支持！"),
+        (
+            "/channel/subscriber_add",
+            format!("{{{group},\"subscribers\":[\"u2\"],\"temp_subscriber\":1}}"),
+            "新版本临时订阅者已不支持！",
+        ),
         ("/channel/subscriber_remove", "{}".into(), "频道ID不能为空！"),
         ("/channel/subscriber_remove", format!("{{{group}}}"), "订阅者不能为空！"),
         ("/channel/subscriber_remove", format!("{{{person},\"subscribers\":[\"u2\"]}}"), "个人频道不支持添加订阅者！"),
@@ -77,10 +82,13 @@ async fn error_texts_match_the_specification() {
 #[tokio::test]
 async fn unknown_route_and_wrong_method_both_return_404() {
     let server = test_server(test_config());
-    let unknown = [(Method::GET, "/nothing"), (Method::POST, "/event"), (Method::GET, "/cluster/channels/g1/2/nothing")];
-    for (method, path) in
-        unknown.into_iter().chain([(Method::GET, "/user/token"), (Method::POST, "/health"), (Method::HEAD, "/user/token")])
-    {
+    let unknown =
+        [(Method::GET, "/nothing"), (Method::POST, "/event"), (Method::GET, "/cluster/channels/g1/2/nothing")];
+    for (method, path) in unknown.into_iter().chain([
+        (Method::GET, "/user/token"),
+        (Method::POST, "/health"),
+        (Method::HEAD, "/user/token"),
+    ]) {
         let body = if method == Method::HEAD { "" } else { "404 page not found" };
         let request = Request::builder().method(method).uri(path).body(Body::empty()).unwrap();
         let response = server.call(request).await;
@@ -92,9 +100,15 @@ async fn unknown_route_and_wrong_method_both_return_404() {
 #[tokio::test]
 async fn get_routes_support_head() {
     let server = test_server(test_config());
-    for path in
-        ["/health", "/route", "/healthz", "/readyz", "/docs/", "/channel/max_message_seq?channel_id=g&channel_type=2", "/plugin/bind"]
-    {
+    for path in [
+        "/health",
+        "/route",
+        "/healthz",
+        "/readyz",
+        "/docs/",
+        "/channel/max_message_seq?channel_id=g&channel_type=2",
+        "/plugin/bind",
+    ] {
         let (get, head) = (server.get(path).await, server.request(Method::HEAD, path, "").await);
         assert_eq!((get.0, head), (200, (200, String::new())), "{path}");
     }
@@ -104,10 +118,12 @@ async fn get_routes_support_head() {
 async fn non_utf8_body_and_query_are_rejected() {
     let server = test_server(test_config());
     let post = async |body: &[u8]| {
-        let request = Request::builder().method(Method::POST).uri("/channel/info").body(Body::from(body.to_vec())).unwrap();
+        let request =
+            Request::builder().method(Method::POST).uri("/channel/info").body(Body::from(body.to_vec())).unwrap();
         status_and_body(server.call(request).await).await
     };
-    // 李雷 in GBK, as a Chinese Windows sends it. Then in UTF-16, and in UTF-8 with a byte-order mark, as Notepad writes it.
+    // 李雷 in GBK, as a Chinese Windows sends it. Then in UTF-16, and in UTF-8 with a byte-order mark, as Notepad
+    // writes it.
     let (status, response) = post(b"{\"channel_id\":\"\xc0\xee\xc0\xd7\",\"channel_type\":2}").await;
     assert!(status == 400 && response.contains("not UTF-8"), "{response}");
     let utf_16: Vec<u8> = "\u{feff}{\"channel_id\":\"李雷\"}".encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -126,7 +142,10 @@ async fn trailing_slash_redirects_to_the_route() {
     let server = test_server(test_config());
     let request = Request::builder().method(Method::POST).uri("/user/token/").body(Body::empty()).unwrap();
     let response = server.call(request).await;
-    assert_eq!((response.status().as_u16(), response.headers()[header::LOCATION].to_str().unwrap()), (307, "/user/token"));
+    assert_eq!(
+        (response.status().as_u16(), response.headers()[header::LOCATION].to_str().unwrap()),
+        (307, "/user/token")
+    );
 }
 
 #[tokio::test]
@@ -159,12 +178,18 @@ async fn token_is_required_except_for_preflight_and_probes() {
 async fn docs_accept_token_as_basic_auth_password() {
     let server = test_server(Config { manager_token: wk_config::Secret::new("sec:ret"), ..test_config() });
     let get_status = async |path: &str, credentials: &str| {
-        let request = Request::builder().uri(path).header(header::AUTHORIZATION, format!("Basic {}", STANDARD.encode(credentials)));
+        let request = Request::builder()
+            .uri(path)
+            .header(header::AUTHORIZATION, format!("Basic {}", STANDARD.encode(credentials)));
         let response = server.call(request.body(Body::empty()).unwrap()).await;
         (response.status().as_u16(), response.headers().contains_key(header::WWW_AUTHENTICATE))
     };
     for path in ["/docs/", "/docs/openapi.json", "/docs/swagger-ui.css"] {
-        assert_eq!((get_status(path, "me:sec:ret").await, get_status(path, ":sec:ret").await), ((200, false), (200, false)), "{path}");
+        assert_eq!(
+            (get_status(path, "me:sec:ret").await, get_status(path, ":sec:ret").await),
+            ((200, false), (200, false)),
+            "{path}"
+        );
         assert_eq!(
             (get_status(path, "me:no").await, get_status(path, "sec:ret").await, get_status(path, "").await),
             ((401, true), (401, true), (401, true))
@@ -177,7 +202,8 @@ async fn docs_accept_token_as_basic_auth_password() {
 async fn gzip_body_error_names_the_encoding() {
     let server = test_server(test_config());
     let post = async |body: &'static [u8]| {
-        let request = Request::post("/user/token").header(header::CONTENT_ENCODING, "gzip").body(Body::from(body)).unwrap();
+        let request =
+            Request::post("/user/token").header(header::CONTENT_ENCODING, "gzip").body(Body::from(body)).unwrap();
         status_and_body(server.call(request).await).await
     };
     let (status, response) = post(b"\x1f\x8b\x08\0\0\0\0\0\0\x03").await;
@@ -216,7 +242,8 @@ async fn route_returns_public_or_intranet_addresses() {
     let server = test_server(test_config());
     let public = r#"{"tcp_addr":"1.2.3.4:5100","ws_addr":"ws://1.2.3.4:5200","wss_addr":""}"#;
     assert_eq!(server.get("/route?uid=x").await, (200, public.into()));
-    let tls_server = self::test_server(wk_business::config::Config { tls_addr: "im.example.com:5110".into(), ..test_config() });
+    let tls_server =
+        self::test_server(wk_business::config::Config { tls_addr: "im.example.com:5110".into(), ..test_config() });
     assert!(tls_server.get("/route").await.1.ends_with(r#""wss_addr":"","tls_addr":"im.example.com:5110"}"#));
     let intranet = r#"{"tcp_addr":"10.0.0.1:5100","ws_addr":"","wss_addr":""}"#;
     assert_eq!(server.get("/route?intranet=1").await, (200, intranet.into()));
@@ -242,7 +269,9 @@ async fn rejects_body_over_limit() {
 #[tokio::test]
 async fn large_body_parsing_does_not_block_the_runtime() {
     let server = test_server(test_config());
-    let numbers = |value: &str| format!(r#"{{"channel_id":"b","channel_type":1,"payload":[{}7]}}"#, format!("{value},").repeat(2_000_000));
+    let numbers = |value: &str| {
+        format!(r#"{{"channel_id":"b","channel_type":1,"payload":[{}7]}}"#, format!("{value},").repeat(2_000_000))
+    };
     let (bytes, others) = (numbers("7"), numbers("256"));
     // All requests share one thread. This counter shows that it is not blocked while a large body is parsed.
     let (mut ticks, mut tick) = (0, tokio::time::interval(Duration::from_millis(1)));
@@ -264,12 +293,19 @@ async fn large_body_parsing_does_not_block_the_runtime() {
 async fn foreign_origin_is_forbidden_without_token() {
     let get_status = async |token: &str, path: &str, origin: &str| {
         let server = test_server(Config { manager_token: wk_config::Secret::new(token), ..test_config() });
-        let request = Request::builder().uri(path).header("host", "localhost:5001").header("token", "boss").header("origin", origin);
+        let request = Request::builder()
+            .uri(path)
+            .header("host", "localhost:5001")
+            .header("token", "boss")
+            .header("origin", origin);
         server.call(request.body(Body::empty()).unwrap()).await.status().as_u16()
     };
     let (local_origin, foreign_origin) = ("http://localhost:3000", "https://evil.example");
     assert_eq!(
-        [get_status("", "/user/systemuids", local_origin).await, get_status("", "/user/systemuids", foreign_origin).await],
+        [
+            get_status("", "/user/systemuids", local_origin).await,
+            get_status("", "/user/systemuids", foreign_origin).await
+        ],
         [200, 403]
     );
     assert_eq!(
@@ -291,7 +327,8 @@ fn stalled_body(first: &Bytes) -> Body {
 async fn body_memory_is_reserved_as_bytes_arrive() {
     let server = test_server(test_config());
     let post = |body| server.call(Request::post("/conversation/sync").body(body).unwrap());
-    let small = || Body::from_stream(futures_util::stream::iter([Ok::<_, std::io::Error>(r#"{"uid":"u1","msg_count":1}"#)]));
+    let small =
+        || Body::from_stream(futures_util::stream::iter([Ok::<_, std::io::Error>(r#"{"uid":"u1","msg_count":1}"#)]));
     let mut pending = Vec::new();
     let mut start_stalled = |count, first: &Bytes| {
         for _ in 0..count {

@@ -17,13 +17,21 @@ async fn messages_are_deleted_by_id_and_cleared_by_bound() {
         assert_eq!(server.post("/channel/messages/clear", &body).await, (200, r#"{"status":200,"deleted":0}"#.into()));
     }
     // The fake returns the bound of the request as the number of deleted messages.
-    for (extra_fields, deleted) in [("", u64::MAX), (r#","before_seq":7"#, 7), (r#","before_time":1700000000"#, 1_700_000_000)] {
+    for (extra_fields, deleted) in
+        [("", u64::MAX), (r#","before_seq":7"#, 7), (r#","before_time":1700000000"#, 1_700_000_000)]
+    {
         let body = format!(r#"{{"channel_id":"u1","channel_type":1,"login_uid":"u2"{extra_fields}}}"#);
-        assert_eq!(server.post("/channel/messages/clear", &body).await, (200, format!(r#"{{"status":200,"deleted":{deleted}}}"#)));
+        assert_eq!(
+            server.post("/channel/messages/clear", &body).await,
+            (200, format!(r#"{{"status":200,"deleted":{deleted}}}"#))
+        );
     }
     let both = r#"{"channel_id":"g","channel_type":2,"before_seq":1,"before_time":1}"#;
     assert!(server.post("/channel/messages/clear", both).await.1.contains("not both"));
-    assert_eq!(server.post("/channel/messages/clear", r#"{"channel_id":"g","channel_type":2,"before_time":-1}"#).await.0, 400);
+    assert_eq!(
+        server.post("/channel/messages/clear", r#"{"channel_id":"g","channel_type":2,"before_time":-1}"#).await.0,
+        400
+    );
     for path in ["/messages/delete", "/channel/messages/clear", "/channel/retention"] {
         assert_eq!(server.post(path, "{}").await, refusal("channel_id不能为空！"));
         assert_eq!(server.post(path, r#"{"channel_id":"g"}"#).await, refusal("channel_type不能为0"));
@@ -55,7 +63,8 @@ async fn malformed_delete_requests_are_rejected() {
         ("/messages/delete", r#""message_seq":[1]"#, "did you mean message_seqs?"),
         ("/messages/delete", r#""message_seqs":1"#, "message_seqs: expected a list"),
     ] {
-        let (status, text) = server.post(path, &format!(r#"{{"channel_id":"g","channel_type":2,{extra_fields}}}"#)).await;
+        let (status, text) =
+            server.post(path, &format!(r#"{{"channel_id":"g","channel_type":2,{extra_fields}}}"#)).await;
         assert!(status == 400 && text.contains(expected), "{path} {extra_fields}: {text}");
     }
     // Fields in the query, or after the end of the JSON object, are refused, because they would have no effect.
@@ -97,7 +106,11 @@ async fn delete_routes_accept_null_and_unknown_fields() {
         ("/channel/messages/clear", r#""before_seq":7,"before_time":null"#, r#"{"status":200,"deleted":7}"#),
         ("/channel/retention", r#""max_age":7200,"max_count":null"#, r#"{"status":200}"#),
     ] {
-        assert_eq!(server.post(path, &format!("{{{group},{extra_fields}}}")).await, (200, expected.to_owned()), "{path} {extra_fields}");
+        assert_eq!(
+            server.post(path, &format!("{{{group},{extra_fields}}}")).await,
+            (200, expected.to_owned()),
+            "{path} {extra_fields}"
+        );
     }
 }
 
@@ -105,11 +118,15 @@ async fn delete_routes_accept_null_and_unknown_fields() {
 async fn retention_limits_can_be_set_read_and_removed() {
     let server = test_server(test_config());
     let ok = (200, r#"{"status":200}"#.to_owned());
-    assert_eq!(server.post("/channel/retention", r#"{"channel_id":"g","channel_type":2,"max_count":1000,"max_age":0}"#).await, ok);
+    assert_eq!(
+        server.post("/channel/retention", r#"{"channel_id":"g","channel_type":2,"max_count":1000,"max_age":0}"#).await,
+        ok
+    );
     let row = server.fake.rows.lock().get(&("g".to_owned(), 2)).cloned().unwrap();
     let limits = pb::RetentionRow { max_age_s: Some(0), max_count: Some(1000), max_bytes: None };
     assert_eq!(pb::RetentionRow::decode(&*row), Ok(limits));
-    let expected_limits = r#"{"status":200,"set":{"max_age":0,"max_count":1000},"holds":{"max_age":0,"max_count":0,"max_bytes":0}}"#;
+    let expected_limits =
+        r#"{"status":200,"set":{"max_age":0,"max_count":1000},"holds":{"max_age":0,"max_count":0,"max_bytes":0}}"#;
     assert_eq!(server.get("/channel/retention?channel_id=g&channel_type=2").await, (200, expected_limits.into()));
     let none = r#"{"status":200,"set":{},"holds":{"max_age":0,"max_count":0,"max_bytes":0}}"#;
     assert_eq!(server.get("/channel/retention?channel_id=u1&channel_type=1&login_uid=u2").await, (200, none.into()));
@@ -123,12 +140,17 @@ async fn retention_limits_can_be_set_read_and_removed() {
         assert!(status == 400 && text.contains(expected), "{query}: {text}");
     }
     // Limits that are too small are raised to the minimum.
-    assert_eq!(server.post("/channel/retention", r#"{"channel_id":"s","channel_type":2,"max_age":90,"max_bytes":50}"#).await, ok);
+    assert_eq!(
+        server.post("/channel/retention", r#"{"channel_id":"s","channel_type":2,"max_age":90,"max_bytes":50}"#).await,
+        ok
+    );
     let row = server.fake.rows.lock().get(&("s".to_owned(), 2)).cloned().unwrap();
     let smallest = pb::RetentionRow { max_age_s: Some(3_600), max_count: None, max_bytes: Some(1_000_000) };
     assert_eq!(pb::RetentionRow::decode(&*row), Ok(smallest));
     // A channel without limits of its own has those of the configuration.
     assert_eq!(server.post("/channel/retention", r#"{"channel_id":"g","channel_type":2}"#).await, ok);
     let (_, _, commands) = server.fake.commands.lock().pop().unwrap();
-    assert!(matches!(&commands[..], [pb::Command { change: Some(pb::command::Change::Delete(key)), .. }] if key.id == "g"));
+    assert!(
+        matches!(&commands[..], [pb::Command { change: Some(pb::command::Change::Delete(key)), .. }] if key.id == "g")
+    );
 }

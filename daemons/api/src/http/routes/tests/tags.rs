@@ -23,7 +23,10 @@ async fn tag_is_found_by_channel_or_key() {
     let (status, by_channel) = server.get("/tag?channel_id=g&channel_type=2").await;
     let tag: serde_json::Value = serde_json::from_str(&by_channel).unwrap();
     assert_eq!((status, &tag["key"], &tag["get_count"]), (200, &"0267".into(), &3.into()));
-    assert_eq!((&tag["nodes"][0]["leader_id"], &tag["nodes"][0]["uids"]), (&23.into(), &serde_json::json!(["u1", "u2"])));
+    assert_eq!(
+        (&tag["nodes"][0]["leader_id"], &tag["nodes"][0]["uids"]),
+        (&23.into(), &serde_json::json!(["u1", "u2"]))
+    );
     assert_eq!(tag["nodes"][0].get("uid_count"), None);
     assert_eq!(server.get("/tag?tag_key=0267").await, (200, by_channel));
     for query in ["", "?tag_key=x", "?tag_key=0268", "?channel_id=h&channel_type=2"] {
@@ -32,7 +35,10 @@ async fn tag_is_found_by_channel_or_key() {
     let (_, all) = server.get("/tags").await;
     let all: serde_json::Value = serde_json::from_str(&all).unwrap();
     assert_eq!((&all[0]["key"], &all[0]["nodes"][0]["uid_count"]), (&"0267".into(), &2.into()));
-    assert_eq!((&all[0]["last_get_at"], &all[0]["expire_at"]), (&"1970-01-01 00:01".into(), &"1970-01-01 00:21".into()));
+    assert_eq!(
+        (&all[0]["last_get_at"], &all[0]["expire_at"]),
+        (&"1970-01-01 00:01".into(), &"1970-01-01 00:21".into())
+    );
     assert_eq!(server.get("/tags?tag_key=x").await, (200, "[]".into()));
     assert_eq!(server.get("/tags?node_id=7").await, refusal("node not found"));
     assert_eq!(server.post("/tag/remove", r#"{"tag_key":"0267"}"#).await, (200, OK_BODY.into()));

@@ -27,7 +27,10 @@ async fn cpu_bound_request_does_not_block_others() {
     assert_eq!(server.post("/message/send", r#"{"channel_id":"g1","channel_type":2,"payload":"aGk="}"#).await.0, 200);
     assert_eq!(server.get(path).await, expected);
     let page = Request::get("/web/login").body(Body::empty()).unwrap();
-    assert_eq!(checked_manager_router(server.api.clone(), Path::new("/nowhere")).oneshot(page).await.unwrap().status(), StatusCode::OK);
+    assert_eq!(
+        checked_manager_router(server.api.clone(), Path::new("/nowhere")).oneshot(page).await.unwrap().status(),
+        StatusCode::OK
+    );
     assert!(!slow_request.is_finished());
     finish_tx.send(()).unwrap();
     assert_eq!(status_and_body(slow_request.await.unwrap().unwrap()).await, expected);

@@ -6,7 +6,8 @@ use super::*;
 /// Returns a browser in which an operator has signed in, and the node behind it.
 pub(super) async fn signed_in(name: &str) -> (Browser, Arc<FakeNode>, Arc<monitor::FakeMonitor>) {
     let (server, monitor) = monitor::monitored_server("");
-    let browser = Browser { router: checked_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
+    let browser =
+        Browser { router: checked_manager_router(server.api.clone(), Path::new("/nowhere")), ..Browser::new() };
     browser.sign_in(name, if name == "ann" { "pwd" } else { name }).await;
     (browser, server.fake, monitor)
 }
@@ -49,8 +50,14 @@ async fn user_list_merges_all_gateways() {
 async fn refused_logins_show_their_cause() {
     let (browser, ..) = signed_in("ann").await;
     let page = get_page(&browser, "/web/users?view=refused").await;
-    assert!(page.contains("2 users could not log in") && page.contains("device_flag 2") && page.contains("28 times"), "{page}");
-    assert!(page.contains("&#60;b&#62;") && !page.contains("<b>") && page.contains("worker.user@1 does not answer"), "{page}");
+    assert!(
+        page.contains("2 users could not log in") && page.contains("device_flag 2") && page.contains("28 times"),
+        "{page}"
+    );
+    assert!(
+        page.contains("&#60;b&#62;") && !page.contains("<b>") && page.contains("worker.user@1 does not answer"),
+        "{page}"
+    );
     let page = get_page(&browser, "/web/users/u3").await;
     assert!(page.contains("u3 is offline, and a login was refused") && page.contains("Wrong token"), "{page}");
 }
@@ -77,7 +84,10 @@ async fn refused_message_is_not_reported_as_sent() {
     let (browser, ..) = signed_in("ann").await;
     for dialog_url in ["/web/users/u1?ask=send", "/web/channels/2/g1?ask=send"] {
         let page = submit_dialog(&browser, dialog_url, "text=spam").await;
-        assert!(page.contains("your hook or the demo does not let") && !page.contains("The message to"), "{dialog_url}: {page}");
+        assert!(
+            page.contains("your hook or the demo does not let") && !page.contains("The message to"),
+            "{dialog_url}: {page}"
+        );
     }
 }
 
@@ -93,9 +103,12 @@ async fn resubmitted_form_reuses_client_msg_no() {
         }
         submit_dialog(&browser, dialog_url, "text=hello").await;
         let sent = std::mem::take(&mut *fake.sent.lock());
-        let client_msg_nos: Vec<&str> = sent.iter().map(|item| ChannelSend::decode(item).unwrap().message.client_msg_no).collect();
+        let client_msg_nos: Vec<&str> =
+            sent.iter().map(|item| ChannelSend::decode(item).unwrap().message.client_msg_no).collect();
         assert!(
-            client_msg_nos[..2] == [client_msg_no; 2] && client_msg_nos[2] != client_msg_no && !client_msg_no.is_empty(),
+            client_msg_nos[..2] == [client_msg_no; 2]
+                && client_msg_nos[2] != client_msg_no
+                && !client_msg_no.is_empty(),
             "{dialog_url}: {client_msg_nos:?}"
         );
     }
@@ -107,8 +120,9 @@ async fn read_only_operator_sees_no_actions() {
     let page = get_page(&browser, "/web/users/u1?ask=ban").await;
     assert!(!page.contains("<dialog") && !page.contains("?ask="), "{page}");
     let csrf_token = page.split("name=\"form\" value=\"").nth(1).unwrap().split('"').next().unwrap();
-    let (status, ..) =
-        browser.request(Method::POST, "/web/users/u1/ban", &[], &format!("form={csrf_token}&rule=ban&to=%2Fweb%2Fusers%2Fu1")).await;
+    let (status, ..) = browser
+        .request(Method::POST, "/web/users/u1/ban", &[], &format!("form={csrf_token}&rule=ban&to=%2Fweb%2Fusers%2Fu1"))
+        .await;
     assert!(status == 303 && fake.commands.lock().is_empty());
     assert!(get_page(&browser, "/web/users/u1").await.contains("You may not do this"));
 }
@@ -131,7 +145,10 @@ async fn search_redirects_on_exact_match_or_lists() {
     let (_, location, _) = browser.request(Method::GET, "/web/find?q=2134085242737135616", &[], "").await;
     assert_eq!(location, "/web/messages/2134085242737135616");
     let page = get_page(&browser, "/web/find?q=u").await;
-    assert!(page.contains("/web/users/u1") && page.contains("/web/users/u2") && page.contains("These begin with"), "{page}");
+    assert!(
+        page.contains("/web/users/u1") && page.contains("/web/users/u2") && page.contains("These begin with"),
+        "{page}"
+    );
     let page = get_page(&browser, "/web/find?q=%3Cscript%3E").await;
     assert!(page.contains("No name has") && !page.contains("“<script>"), "{page}");
     assert!(get_page(&browser, "/web/find?q=").await.contains("What are you looking for?"));

@@ -12,8 +12,7 @@ async fn token_quit_and_online_status_routes_work() {
     assert_eq!(server.post("/user/device_quit", r#"{"uid":"u1","device_flag":-1}"#).await, (200, OK_BODY.into()));
     assert_eq!(server.fake.quits.lock()[0].device_flag, -1);
     assert_eq!(server.post("/user/onlinestatus", "[]").await, (200, OK_BODY.into()));
-    let online =
-        r#"[{"uid":"u1","device_flag":1,"online":1},{"uid":"u1","device_flag":2,"online":1},{"uid":"u2","device_flag":0,"online":1}]"#;
+    let online = r#"[{"uid":"u1","device_flag":1,"online":1},{"uid":"u1","device_flag":2,"online":1},{"uid":"u2","device_flag":0,"online":1}]"#;
     assert_eq!(server.post("/user/onlinestatus", r#"["u1","u2","u3"]"#).await, (200, online.into()));
     server.fake.should_fail.store(true, Ordering::Relaxed);
     assert_eq!(server.post("/user/token", token).await.0, 400);
@@ -38,7 +37,10 @@ async fn system_accounts_are_added_removed_and_listed() {
     let (owner, key, commands) = server.fake.commands.lock().remove(0);
     assert_eq!((owner, key.as_str(), server.fake.reloads.load(Ordering::Relaxed)), ("channel", "", 1));
     let Some(Change::Add(add)) = &commands[0].change else { unreachable!("{commands:?}") };
-    assert_eq!((add.list.as_ref().unwrap().list(), &*add.members), (pb::List::SystemUids, &["b".to_owned(), "a".to_owned()][..]));
+    assert_eq!(
+        (add.list.as_ref().unwrap().list(), &*add.members),
+        (pb::List::SystemUids, &["b".to_owned(), "a".to_owned()][..])
+    );
     assert_eq!(server.post("/user/systemuids_remove", r#"{"uids":["a"]}"#).await, (200, OK_BODY.into()));
     assert!(matches!(server.fake.commands.lock().remove(0).2[0].change, Some(Change::Remove(_))));
     // Without users in the request nothing is written.
@@ -62,7 +64,10 @@ async fn ban_and_mute_are_stored_with_expiry() {
         pb::ChannelInfoRow::decode(&*put.value).unwrap()
     };
     let before_ms = wk_business::text::unix_ms();
-    assert_eq!(test_server.post("/user/ban", r#"{"uid":"u1","seconds":86400,"reason":"spam"}"#).await, (200, OK_BODY.into()));
+    assert_eq!(
+        test_server.post("/user/ban", r#"{"uid":"u1","seconds":86400,"reason":"spam"}"#).await,
+        (200, OK_BODY.into())
+    );
     let ban = row(&test_server).banned.unwrap();
     assert!(ban.until_ms >= before_ms + 86_400_000 && ban.reason == "spam" && ban.by.is_empty(), "{ban:?}");
     assert_eq!(test_server.post("/user/mute", r#"{"uid":"u1"}"#).await, (200, OK_BODY.into()));
@@ -72,7 +77,10 @@ async fn ban_and_mute_are_stored_with_expiry() {
     let muted = row(&test_server);
     assert!(!muted.ban && muted.banned.is_none() && muted.send_ban);
     // The route of the original replaces the whole row, and has no end time.
-    assert_eq!(test_server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"ban":1}"#).await, (200, OK_BODY.into()));
+    assert_eq!(
+        test_server.post("/channel/info", r#"{"channel_id":"u1","channel_type":1,"ban":1}"#).await,
+        (200, OK_BODY.into())
+    );
     let plain = row(&test_server);
     assert!(plain.ban && plain.banned.is_none() && !plain.send_ban && plain.without_expired(i64::MAX).ban);
     for (path, invalid, expected) in [
@@ -88,8 +96,14 @@ async fn ban_and_mute_are_stored_with_expiry() {
     }
     assert!(test_server.fake.commands.lock().is_empty());
     let (status, bans) = test_server.get("/user/bans").await;
-    assert!(status == 200 && bans.starts_with(r#"{"status":200,"bans":[]"#), "the only ban here is that of a channel: {bans}");
-    assert_eq!((test_server.get("/user/bans?form=1").await.0, test_server.get("/user/bans?from=-1").await.0), (400, 400));
+    assert!(
+        status == 200 && bans.starts_with(r#"{"status":200,"bans":[]"#),
+        "the only ban here is that of a channel: {bans}"
+    );
+    assert_eq!(
+        (test_server.get("/user/bans?form=1").await.0, test_server.get("/user/bans?from=-1").await.0),
+        (400, 400)
+    );
 }
 
 #[tokio::test]
@@ -108,21 +122,31 @@ async fn erase_deletes_user_data_and_keeps_proof() {
         let (status, text) = server.post("/user/erase", invalid).await;
         assert!(status == 400 && text.contains(expected), "{invalid}: {text}");
     }
-    let no_erasure =
-        |uid: &str| (200, serde_json::to_string(&wk_business::dto::Erased { status: 200, uid: uid.into(), ..Default::default() }).unwrap());
+    let no_erasure = |uid: &str| {
+        (
+            200,
+            serde_json::to_string(&wk_business::dto::Erased { status: 200, uid: uid.into(), ..Default::default() })
+                .unwrap(),
+        )
+    };
     assert_eq!(server.get("/user/erase?uid=u1").await, no_erasure("u1"));
     assert_eq!(server.get("/user/erase").await.0, 400);
     let erasures_task = tokio::spawn(server.api.erasures.clone().run(server.api.erasure_context()));
     let (status, body) = server.post("/user/erase", r#"{"uid":"u1"}"#).await;
     let proof: serde_json::Value = serde_json::from_str(&body).unwrap();
     // The fake has two messages of this user in every log: here in a group and in its command log.
-    assert_eq!((status, &proof["done"], &proof["messages"], &proof["channels"]), (200, &true.into(), &4.into(), &1.into()), "{body}");
+    assert_eq!(
+        (status, &proof["done"], &proof["messages"], &proof["channels"]),
+        (200, &true.into(), &4.into(), &1.into()),
+        "{body}"
+    );
     assert_eq!((&proof["devices"], &proof["interrupted"]), (&1.into(), &false.into()), "{body}");
     assert_eq!(server.get("/user/erase?uid=u1").await, (200, body));
     assert_eq!(server.get("/user/erase?uid=U1").await, no_erasure("U1"), "another user");
     assert_eq!(server.fake.quits.lock()[0].device_flag, -1);
     let last = server.fake.commands.lock().pop().unwrap();
-    let deleted = |command: &pb::Command| matches!(&command.change, Some(pb::command::Change::Delete(key)) if key.id == "u1");
+    let deleted =
+        |command: &pb::Command| matches!(&command.change, Some(pb::command::Change::Delete(key)) if key.id == "u1");
     assert_eq!((last.0, last.1.as_str(), last.2.iter().filter(|command| deleted(command)).count()), ("user", "u1", 3));
     erasures_task.abort();
     drop(monitor);

@@ -10,10 +10,19 @@ pub(super) struct Browser {
 
 impl Browser {
     pub(super) fn new() -> Self {
-        Self { router: checked_manager_router(test_server(test_config()).api, Path::new("/nowhere")), cookies: Mutex::default() }
+        Self {
+            router: checked_manager_router(test_server(test_config()).api, Path::new("/nowhere")),
+            cookies: Mutex::default(),
+        }
     }
 
-    pub(super) async fn request(&self, method: Method, path: &str, headers: &[(&str, &str)], body: &str) -> (u16, String, String) {
+    pub(super) async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &str,
+    ) -> (u16, String, String) {
         let cookies: Vec<String> = self.cookies.lock().iter().map(|(name, value)| format!("{name}={value}")).collect();
         let mut request = Request::builder().method(method).uri(path).header(header::COOKIE, cookies.join("; "));
         for (name, value) in headers {
@@ -35,7 +44,8 @@ impl Browser {
     }
 
     pub(super) async fn sign_in(&self, name: &str, password: &str) -> (u16, String, String) {
-        self.request(Method::POST, "/web/login", &[], &format!("name={name}&password={password}&to=%2Fweb%2Fnone")).await
+        self.request(Method::POST, "/web/login", &[], &format!("name={name}&password={password}&to=%2Fweb%2Fnone"))
+            .await
     }
 }
 
@@ -62,7 +72,10 @@ async fn processes_page_points_to_wkctl_without_supervisor() {
     let browser = Browser::new();
     browser.sign_in("ann", "pwd").await;
     let (status, _, page) = browser.request(Method::GET, "/web/processes", &[], "").await;
-    assert!(status == 200 && page.contains("This node runs on systemd units") && page.contains("wkctl status"), "{page}");
+    assert!(
+        status == 200 && page.contains("This node runs on systemd units") && page.contains("wkctl status"),
+        "{page}"
+    );
     assert!(!page.contains("ask=scale"), "nothing here can do that");
     assert_eq!(browser.request(Method::GET, "/web/processes/%3Cscript%3E", &[], "").await.0, 404);
 }
@@ -74,11 +87,18 @@ async fn post_requires_csrf_token_and_same_origin() {
     let (_, _, page) = browser.request(Method::GET, "/web/none", &[], "").await;
     let csrf_token = page.split("name=\"form\" value=\"").nth(1).unwrap().split('"').next().unwrap().to_owned();
     let valid_form = format!("form={csrf_token}");
-    for (headers, body) in [(&[][..], "form=x"), (&[], ""), (&[("sec-fetch-site", "cross-site")], valid_form.as_str())] {
+    for (headers, body) in [(&[][..], "form=x"), (&[], ""), (&[("sec-fetch-site", "cross-site")], valid_form.as_str())]
+    {
         browser.request(Method::POST, "/web/sign-out", headers, body).await;
-        assert!(browser.request(Method::GET, "/web/none", &[], "").await.2.contains("signed in as ann"), "{headers:?} {body}");
+        assert!(
+            browser.request(Method::GET, "/web/none", &[], "").await.2.contains("signed in as ann"),
+            "{headers:?} {body}"
+        );
     }
-    assert_eq!(browser.request(Method::POST, "/web/sign-out", &[("sec-fetch-site", "same-origin")], &valid_form).await.0, 303);
+    assert_eq!(
+        browser.request(Method::POST, "/web/sign-out", &[("sec-fetch-site", "same-origin")], &valid_form).await.0,
+        303
+    );
     assert!(browser.request(Method::GET, "/web/none", &[], "").await.2.contains("name=\"password\""));
 }
 
@@ -92,7 +112,10 @@ async fn manager_login_returns_token_with_rights() {
             let (status, _, text) = browser.request(Method::POST, "/manager/login", &[], &body).await;
             let response: serde_json::Value = serde_json::from_str(&text).unwrap();
             assert_eq!((status, &response["username"]), (200, &name.into()));
-            (format!("Bearer {}", response["token"].as_str().unwrap()), response["permissions"].as_str().unwrap().to_owned())
+            (
+                format!("Bearer {}", response["token"].as_str().unwrap()),
+                response["permissions"].as_str().unwrap().to_owned(),
+            )
         }
     };
     let ((ann, ann_rights), (guest, guest_rights)) = (login("ann").await, login("guest").await);
@@ -111,7 +134,10 @@ async fn overview_renders_without_supervisor() {
     let browser = Browser::new();
     browser.sign_in("ann", "pwd").await;
     let (status, _, page) = browser.request(Method::GET, "/web/?span=6h", &[], "").await;
-    assert!(status == 200 && page.contains("the supervisor does not answer") && page.contains("The last 6 hours"), "{page}");
+    assert!(
+        status == 200 && page.contains("the supervisor does not answer") && page.contains("The last 6 hours"),
+        "{page}"
+    );
     let (status, _, fragment) = browser.request(Method::GET, "/web/?parts=past", &[], "").await;
     assert!(status == 200 && fragment.contains("Clients connected") && !fragment.contains("<html"), "{fragment}");
     assert_eq!(browser.request(Method::GET, "/web/?parts=other", &[], "").await.0, 404);

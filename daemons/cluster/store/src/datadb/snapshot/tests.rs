@@ -18,7 +18,10 @@ struct FailAfter {
 impl FaultInjector for FailAfter {
     fn check(&self, point: IoPoint) -> io::Result<()> {
         let is_exhausted = point != IoPoint::Read
-            && self.remaining.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1)).is_err();
+            && self
+                .remaining
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |remaining| remaining.checked_sub(1))
+                .is_err();
         if is_exhausted { Err(io::Error::other("the machine stops")) } else { Ok(()) }
     }
 }
@@ -73,7 +76,10 @@ fn transfer(from: &GroupRows, to: &GroupRows) -> (StagedSnapshot, Bytes) {
 }
 
 fn staging_folder_count(path: &Path) -> usize {
-    fs::read_dir(path).unwrap().filter(|file| file.as_ref().unwrap().file_name().to_string_lossy().starts_with(STAGING_PREFIX)).count()
+    fs::read_dir(path)
+        .unwrap()
+        .filter(|file| file.as_ref().unwrap().file_name().to_string_lossy().starts_with(STAGING_PREFIX))
+        .count()
 }
 
 #[test]
@@ -94,7 +100,8 @@ fn snapshot_replaces_only_its_own_group() {
             (staging_folder_count(target.path()), record.as_ref()),
             (usize::from(inline_bytes_max < usize::MAX), &b"new at 3000"[..])
         );
-        // One file for each column family, whatever the number of buckets: with too many new files RocksDB stops all writes.
+        // One file for each column family, whatever the number of buckets: with too many new files RocksDB stops all
+        // writes.
         let tables = staged.folder.as_ref().map_or(0, |folder| fs::read_dir(&folder.path).unwrap().count());
         assert_eq!(tables, if inline_bytes_max < usize::MAX { 3 } else { 0 });
         assert_eq!(target.stats().files_bytes < target.stored_and_staged_bytes(), inline_bytes_max < usize::MAX);
@@ -103,7 +110,10 @@ fn snapshot_replaces_only_its_own_group() {
         assert!(export_all(&group_rows(&target, OTHER, 0)) == before, "rows of another group have changed");
         assert!(target.list_version(ListKind::ChannelLogs, Bucket::from_index(1).unwrap()) > list_version);
         assert!(target.channel_version(b"any") > channel_version, "every channel may have changed");
-        assert_eq!((staging_folder_count(target.path()), target.stats().files_bytes), (0, target.stored_and_staged_bytes()));
+        assert_eq!(
+            (staging_folder_count(target.path()), target.stats().files_bytes),
+            (0, target.stored_and_staged_bytes())
+        );
         fill(&target, GROUP, "old", 4_000);
     }
 }
@@ -123,7 +133,8 @@ fn install_is_atomic_across_a_crash_at_any_step() {
             fill(&target, GROUP, "old", 2_000);
             fill(&target, OTHER, "ours", 10);
             target.flush().unwrap();
-            let (old, others) = (export_all(&group_rows(&target, GROUP, 0)), export_all(&group_rows(&target, OTHER, 0)));
+            let (old, others) =
+                (export_all(&group_rows(&target, GROUP, 0)), export_all(&group_rows(&target, OTHER, 0)));
             let to = group_rows(&target, GROUP, inline_bytes_max);
             let (staged, record) = transfer(&group_rows(&source, GROUP, 0), &to);
             faults.remaining.store(step, Ordering::Relaxed);
@@ -141,7 +152,10 @@ fn install_is_atomic_across_a_crash_at_any_step() {
             }
             let target = DataDb::open(crash_image.path(), &Options::default()).unwrap();
             let found = export_all(&group_rows(&target, GROUP, 0));
-            assert!(found == new || (found == old && !is_installed), "neither the old nor the new state after step {step}");
+            assert!(
+                found == new || (found == old && !is_installed),
+                "neither the old nor the new state after step {step}"
+            );
             assert!(export_all(&group_rows(&target, OTHER, 0)) == others);
             assert_eq!(staging_folder_count(crash_image.path()), 0, "files stay after step {step}");
             outcomes.push(found == new);
@@ -149,9 +163,13 @@ fn install_is_atomic_across_a_crash_at_any_step() {
                 break;
             }
         }
-        // Steps: marker, its flush, files of two column families and the journal, last batch, its flush. A small snapshot needs only one batch.
-        let expected: &[bool] =
-            if inline_bytes_max == 0 { &[false, false, true, true, true, true, true, true] } else { &[false, false, true] };
+        // Steps: marker, its flush, files of two column families and the journal, last batch, its flush. A small
+        // snapshot needs only one batch.
+        let expected: &[bool] = if inline_bytes_max == 0 {
+            &[false, false, true, true, true, true, true, true]
+        } else {
+            &[false, false, true]
+        };
         assert_eq!(outcomes, expected);
     }
 }
@@ -167,7 +185,13 @@ fn invalid_frames_are_refused_and_leave_no_files() {
         out
     };
     let valid = row(Cf::Chan, &[0, 1, 5]);
-    for invalid in [vec![9], vec![1, 0, 0, 0, 200, 1], row(Cf::Chan, &[0, 2, 5]), row(Cf::Meta, &[0, 1]), [&valid[..], &valid].concat()] {
+    for invalid in [
+        vec![9],
+        vec![1, 0, 0, 0, 200, 1],
+        row(Cf::Chan, &[0, 2, 5]),
+        row(Cf::Meta, &[0, 1]),
+        [&valid[..], &valid].concat(),
+    ] {
         let mut frames = [valid.clone(), invalid].into_iter().map(Bytes::from);
         assert!(rows.stage_frames(|| frames.next()).is_err());
         assert_eq!(staging_folder_count(folder.path()), 0);
@@ -191,13 +215,21 @@ fn snapshot_is_refused_when_disk_reserve_is_reached() {
         .unwrap();
     let receive = |inline_bytes_max| {
         let (mut frames_read, mut frames) = (0, frames.iter().cloned());
-        let received = group_rows(&target, GROUP, inline_bytes_max).stage_frames(|| frames.next().inspect(|_| frames_read += 1));
+        let received =
+            group_rows(&target, GROUP, inline_bytes_max).stage_frames(|| frames.next().inspect(|_| frames_read += 1));
         (received.err().map(|error| error.to_string()), frames_read)
     };
     assert_eq!(receive(usize::MAX), (None, frames.len()), "a small copy needs no files");
     let (reason, frames_read) = receive(0);
-    assert!(reason.as_ref().is_some_and(|reason| reason.contains("storage.diskReserve")) && frames_read > 0, "{reason:?}");
-    assert_eq!((staging_folder_count(target.path()), target.snapshot_refusal()), (0, reason.clone()), "the refused copy leaves no files");
+    assert!(
+        reason.as_ref().is_some_and(|reason| reason.contains("storage.diskReserve")) && frames_read > 0,
+        "{reason:?}"
+    );
+    assert_eq!(
+        (staging_folder_count(target.path()), target.snapshot_refusal()),
+        (0, reason.clone()),
+        "the refused copy leaves no files"
+    );
     assert_eq!(receive(usize::MAX), (reason, 0), "the next copy is refused without reading");
 }
 
@@ -206,8 +238,13 @@ fn snapshot_is_refused_when_disk_reserve_is_reached() {
 fn install_marker_format_is_stable() {
     let marker = InstallMarker { folder: b"copy-3.0", applied_record: b"r", inline_rows: b"" }.encode();
     assert_eq!(marker, b"\x01\0\0\0\x08copy-3.0\0\0\0\x01r\0\0\0\0");
-    assert!(InstallMarker::decode(&marker).is_some_and(|marker| marker.folder == b"copy-3.0" && marker.applied_record == b"r"));
-    assert!(InstallMarker::decode(&marker[..9]).is_none() && InstallMarker::decode(&[&marker[..], b"1"].concat()).is_none());
+    assert!(
+        InstallMarker::decode(&marker)
+            .is_some_and(|marker| marker.folder == b"copy-3.0" && marker.applied_record == b"r")
+    );
+    assert!(
+        InstallMarker::decode(&marker[..9]).is_none() && InstallMarker::decode(&[&marker[..], b"1"].concat()).is_none()
+    );
 }
 
 #[test]

@@ -50,7 +50,11 @@ fn replay_with_reused_client_msg_no_is_stored() {
     for (request_id, queries) in std::mem::take(&mut fixture.out.lookups) {
         let other = pb::Answer { message_id: 1, number: 1, ..Default::default() };
         let respond = |query: &pb::Query| {
-            if matches!(query.of, Some(pb::query::Of::Stored(_))) { other.clone() } else { fixture.cluster.respond(query) }
+            if matches!(query.of, Some(pb::query::Of::Stored(_))) {
+                other.clone()
+            } else {
+                fixture.cluster.respond(query)
+            }
         };
         let responses = queries.iter().map(respond).collect();
         fixture.worker.on_lookup_done(request_id, Some(responses));
@@ -76,10 +80,15 @@ fn unknown_outcome_is_retried_unchanged_and_distributed_once() {
     fixture.flush();
     assert_eq!(fixture.out.appends[0].2, batches);
     fixture.respond_appends();
-    assert_eq!((fixture.out.acks.clone(), fixture.out.delivers.len(), fixture.cluster.log.len()), (vec![success_ack(1, 1)], 1, 1));
+    assert_eq!(
+        (fixture.out.acks.clone(), fixture.out.delivers.len(), fixture.cluster.log.len()),
+        (vec![success_ack(1, 1)], 1, 1)
+    );
     // The first attempt wrote the journal entry. The cursor passes this entry only when the message is distributed.
     let bucket = u32::from(Bucket::for_key("u2@u1").index());
-    let cursor_moved = |fixture: &mut Fixture| fixture.worker.buckets.unsaved_cursors(false).iter().any(|cursor| cursor.bucket == bucket);
+    let cursor_moved = |fixture: &mut Fixture| {
+        fixture.worker.buckets.unsaved_cursors(false).iter().any(|cursor| cursor.bucket == bucket)
+    };
     assert!(!cursor_moved(&mut fixture));
     fixture.settle_delivers();
     assert!(cursor_moved(&mut fixture));
@@ -97,7 +106,8 @@ fn expired_send_gets_system_error_and_order_is_kept() {
     fixture.flush();
     assert_eq!(fixture.out.acks, [(1, 1, 0, Reason::SYSTEM_ERROR)]);
     fixture.respond_appends();
-    // The first message was stored after all: it is distributed, but not answered again. The second message was accepted before its deadline passed.
+    // The first message was stored after all: it is distributed, but not answered again. The second message was
+    // accepted before its deadline passed.
     assert_eq!(fixture.out.acks.len(), 1);
     assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [1]);
     fixture.respond_appends();
@@ -135,7 +145,11 @@ fn replay_is_deduplicated_before_permission_check() {
 #[test]
 fn importing_channel_refuses_clients_and_fails_api() {
     let mut fixture = Fixture::new(Rules::default());
-    fixture.send(1, "u2@u1", ChannelType::PERSON, "u1").send(2, "u2@u1", ChannelType::PERSON, "api").flush().respond_lookups();
+    fixture
+        .send(1, "u2@u1", ChannelType::PERSON, "u1")
+        .send(2, "u2@u1", ChannelType::PERSON, "api")
+        .flush()
+        .respond_lookups();
     let (request_id, ..) = fixture.out.appends.remove(0);
     fixture.worker.on_append_reply(request_id, Err(Code::Importing), fixture.now, &mut fixture.out);
     assert_eq!((fixture.out.acks.clone(), fixture.out.failed.len()), (vec![(1, 1, 0, Reason::NOT_ALLOW_SEND)], 1));
@@ -146,7 +160,11 @@ fn importing_channel_refuses_clients_and_fails_api() {
 #[test]
 fn importing_channel_acks_duplicates_and_refuses_new_messages() {
     let mut fixture = Fixture::new(Rules::default());
-    fixture.send(1, "u2@u1", ChannelType::PERSON, "u1").send(2, "u2@u1", ChannelType::PERSON, "u1").flush().respond_lookups();
+    fixture
+        .send(1, "u2@u1", ChannelType::PERSON, "u1")
+        .send(2, "u2@u1", ChannelType::PERSON, "u1")
+        .flush()
+        .respond_lookups();
     let (request_id, ..) = fixture.out.appends.remove(0);
     let response = pb::ChannelAppended {
         message_ids: vec![1, 77],
@@ -156,7 +174,12 @@ fn importing_channel_acks_duplicates_and_refuses_new_messages() {
         timestamp: 50,
         ..Default::default()
     };
-    fixture.worker.on_append_reply(request_id, Ok(pb::AppendReply { channels: vec![response] }), fixture.now, &mut fixture.out);
+    fixture.worker.on_append_reply(
+        request_id,
+        Ok(pb::AppendReply { channels: vec![response] }),
+        fixture.now,
+        &mut fixture.out,
+    );
     assert_eq!(fixture.out.acks, [(1, 1, 0, Reason::NOT_ALLOW_SEND), (2, 77, 9, Reason::SUCCESS)]);
     fixture.flush();
     assert_eq!((fixture.out.delivers.len(), fixture.out.appends.len(), fixture.worker.in_flight()), (0, 0, 0));
@@ -185,5 +208,9 @@ fn disk_full_fails_at_once_unless_outcome_is_unknown() {
         fixture.flush();
     }
     fixture.respond_appends();
-    assert_eq!(fixture.out.acks.get(1..), Some(&[success_ack(2, 1)][..]), "it had been stored before the disk was full");
+    assert_eq!(
+        fixture.out.acks.get(1..),
+        Some(&[success_ack(2, 1)][..]),
+        "it had been stored before the disk was full"
+    );
 }

@@ -17,7 +17,8 @@ impl Fixture {
         fixture
     }
 
-    /// Conversations that the worker wants to create: user, kinds, read position, and position of acknowledged commands.
+    /// Conversations that the worker wants to create: user, kinds, read position, and position of acknowledged
+    /// commands.
     fn requested_conversations(&self) -> Vec<(String, Kinds, Option<u32>, Option<u32>)> {
         let changes = self.out.conversations.iter().flat_map(|(_, changes)| changes);
         let row = |command: &pb::Command| match &command.change {
@@ -34,7 +35,8 @@ impl Fixture {
         for (request_id, changes) in std::mem::take(&mut self.out.conversations) {
             for command in changes.into_iter().filter(|_| succeeds) {
                 let Some(Change::Conversation(change)) = command.change else { unreachable!("only conversations") };
-                *self.cluster.conversations.entry((change.uid, change.channel.expect("a channel").id)).or_default() |= change.kinds;
+                *self.cluster.conversations.entry((change.uid, change.channel.expect("a channel").id)).or_default() |=
+                    change.kinds;
             }
             self.worker.on_conversations_created(request_id, succeeds, self.now, &mut self.out);
         }
@@ -53,12 +55,21 @@ fn cursor_waits_for_conversations_of_first_message() {
     assert_eq!(fixture.out.lookups.len(), 1, "conversations are queried together with permissions");
     assert_eq!(fixture.out.lookups[0].1.len(), 2 + 2);
     fixture.run_until_idle().settle_delivers();
-    assert_eq!((fixture.out.acks.len(), fixture.out.delivers.len()), (0, 0), "the message waits until both users have the conversation");
-    let rows = |read| vec![("u2".to_owned(), Kinds::Chat, Some(read), None), ("u1".to_owned(), Kinds::Chat, Some(read), None)];
+    assert_eq!(
+        (fixture.out.acks.len(), fixture.out.delivers.len()),
+        (0, 0),
+        "the message waits until both users have the conversation"
+    );
+    let rows =
+        |read| vec![("u2".to_owned(), Kinds::Chat, Some(read), None), ("u1".to_owned(), Kinds::Chat, Some(read), None)];
     assert_eq!((fixture.requested_conversations(), fixture.unsaved_cursor()), (rows(0), None));
     fixture.respond_conversations(false).settle_delivers();
     assert_eq!(fixture.out.acks, [success_ack(1, 1)], "the sender waits for one try");
-    assert_eq!((fixture.requested_conversations(), fixture.unsaved_cursor()), (vec![], None), "not again before the next tick");
+    assert_eq!(
+        (fixture.requested_conversations(), fixture.unsaved_cursor()),
+        (vec![], None),
+        "not again before the next tick"
+    );
     fixture.send(2, PERSON.0, PERSON.1, "u2").run_until_idle().settle_delivers();
     fixture.worker.tick(fixture.now, &mut fixture.out);
     fixture.flush();
@@ -79,7 +90,8 @@ fn conversation_requests_in_flight_are_bounded() {
         fixture.send(i64::try_from(id).unwrap() + 1, &channel, ChannelType::PERSON, &sender);
     }
     fixture.run_until_idle();
-    let request_sizes = |fixture: &Fixture| fixture.out.conversations.iter().map(|(_, changes)| changes.len()).collect::<Vec<_>>();
+    let request_sizes =
+        |fixture: &Fixture| fixture.out.conversations.iter().map(|(_, changes)| changes.len()).collect::<Vec<_>>();
     assert_eq!(request_sizes(&fixture), [2 * CONVERSATION_BATCH_MAX; CONVERSATIONS_IN_FLIGHT]);
     assert_eq!(fixture.out.acks.len(), 0);
     fixture.respond_conversations(true);
@@ -115,10 +127,20 @@ fn next_message_recreates_removed_conversation() {
     fixture.cluster.conversations.remove(&("u2".to_owned(), PERSON.0.to_owned()));
     let body = Encoder::default().encode(&wk_link::item::PersonRulesChanged { uid: "u2" });
     fixture.position += 1;
-    let delivery = Delivery { position: fixture.position, kind: Kind::PersonRulesChanged, replay: false, bucket: Bucket::default(), body };
+    let delivery = Delivery {
+        position: fixture.position,
+        kind: Kind::PersonRulesChanged,
+        replay: false,
+        bucket: Bucket::default(),
+        body,
+    };
     fixture.worker.on_item(user_worker(), delivery, fixture.now, &mut fixture.out);
     fixture.send(3, PERSON.0, PERSON.1, "u1").run_until_idle();
-    assert_eq!(fixture.requested_conversations(), [("u2".to_owned(), Kinds::Chat, Some(2), None)], "with the new message unread");
+    assert_eq!(
+        fixture.requested_conversations(),
+        [("u2".to_owned(), Kinds::Chat, Some(2), None)],
+        "with the new message unread"
+    );
     fixture.respond_conversations(true).run_until_idle().send(4, PERSON.0, PERSON.1, "u1").flush();
     assert_eq!((fixture.out.lookups.len(), fixture.out.appends.len()), (0, 1), "the next message asks for nothing");
 }

@@ -1,4 +1,5 @@
-//! Random histories with many crashes of the worker. In the end, the users in the channel id of every stored message must have their conversations.
+//! Random histories with many crashes of the worker. In the end, the users in the channel id of every stored message
+//! must have their conversations.
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree as _;
@@ -60,7 +61,14 @@ impl Simulation {
         let rules = Rules { bug, ..Rules::default() };
         let mut fixture = Fixture::new(rules.clone());
         fixture.worker.set_creates_conversations(true);
-        Self { fixture, rules, cursors: vec![0; usize::from(BUCKETS)], journal: Vec::new(), unacked: Vec::new(), last_id: 0 }
+        Self {
+            fixture,
+            rules,
+            cursors: vec![0; usize::from(BUCKETS)],
+            journal: Vec::new(),
+            unacked: Vec::new(),
+            last_id: 0,
+        }
     }
 
     fn step(&mut self, event: Event) {
@@ -81,7 +89,12 @@ impl Simulation {
             Event::CreateConversations(succeeds) => {
                 for (request_id, changes) in std::mem::take(&mut self.fixture.out.conversations) {
                     self.create_conversations(changes, succeeds);
-                    self.fixture.worker.on_conversations_created(request_id, succeeds, self.fixture.now, &mut self.fixture.out);
+                    self.fixture.worker.on_conversations_created(
+                        request_id,
+                        succeeds,
+                        self.fixture.now,
+                        &mut self.fixture.out,
+                    );
                 }
             }
             Event::SaveCursors => {
@@ -116,7 +129,13 @@ impl Simulation {
                 .filter(|(_, is_duplicate)| !**is_duplicate);
             let (ids, seqs): (Vec<i64>, Vec<u64>) = stored.map(|((id, seq), _)| (*id, *seq)).unzip();
             if let Some(first) = seqs.first() {
-                self.journal.push(journal_entry_from(*first, appended.index, (batch.channel_id, batch.channel_type), &ids, &[]));
+                self.journal.push(journal_entry_from(
+                    *first,
+                    appended.index,
+                    (batch.channel_id, batch.channel_type),
+                    &ids,
+                    &[],
+                ));
             }
         }
         reply
@@ -125,7 +144,12 @@ impl Simulation {
     fn create_conversations(&mut self, changes: Vec<pb::Command>, succeeds: bool) {
         for command in changes.into_iter().filter(|_| succeeds) {
             let Some(Change::Conversation(change)) = command.change else { unreachable!("only conversations") };
-            *self.fixture.cluster.conversations.entry((change.uid, change.channel.expect("a channel").id)).or_default() |= change.kinds;
+            *self
+                .fixture
+                .cluster
+                .conversations
+                .entry((change.uid, change.channel.expect("a channel").id))
+                .or_default() |= change.kinds;
         }
     }
 
@@ -138,8 +162,12 @@ impl Simulation {
         }
         self.unacked.retain(|(id, _)| out.acks.iter().all(|ack| ack.0 != *id));
         let cluster = std::mem::take(&mut self.fixture.cluster);
-        self.fixture =
-            Fixture { cluster, position: self.fixture.position, now: self.fixture.now, ..Fixture::with_closed_buckets(self.rules.clone()) };
+        self.fixture = Fixture {
+            cluster,
+            position: self.fixture.position,
+            now: self.fixture.now,
+            ..Fixture::with_closed_buckets(self.rules.clone())
+        };
         self.fixture.worker.set_creates_conversations(true);
         let start_indexes: Vec<(u16, u64)> = (0..).zip(self.cursors.iter().copied()).collect();
         self.fixture.worker.on_cursors_loaded(self.fixture.out.last_activation_id, 4, &start_indexes);
@@ -152,26 +180,38 @@ impl Simulation {
         }
     }
 
-    /// Finishes all work. Returns true if each stored message then has its conversations, and each message has exactly one response.
+    /// Finishes all work. Returns true if each stored message then has its conversations, and each message has exactly
+    /// one response.
     fn invariants_hold(mut self) -> bool {
         for _ in 0..30 {
-            for event in [Event::Lookups, Event::Appends, Event::Settle, Event::CreateConversations(true), Event::Tick, Event::SaveCursors]
-            {
+            for event in [
+                Event::Lookups,
+                Event::Appends,
+                Event::Settle,
+                Event::CreateConversations(true),
+                Event::Tick,
+                Event::SaveCursors,
+            ] {
                 self.step(event);
             }
         }
         let has_conversation = |id: &str, uid: &str| {
             let key = (uid.to_owned(), wk_types::channel::base_id(id).to_owned());
-            self.fixture.cluster.conversations.get(&key).is_some_and(|kinds| kinds & i32::from(rules::kinds_for_log(id)) != 0)
+            self.fixture
+                .cluster
+                .conversations
+                .get(&key)
+                .is_some_and(|kinds| kinds & i32::from(rules::kinds_for_log(id)) != 0)
         };
-        let channel_type = |id: &str| CHANNELS.iter().find(|target| target.0 == id).map_or(ChannelType::PERSON, |target| target.1);
-        let complete = self
-            .fixture
-            .cluster
-            .log
-            .iter()
-            .all(|(id, ..)| rules::participants(channel_type(id), id, true).iter().all(|uid| has_conversation(id, uid)));
-        complete && self.unacked.is_empty() && self.fixture.worker.in_flight() == 0 && self.fixture.cluster.log.len() == self.sent_count()
+        let channel_type =
+            |id: &str| CHANNELS.iter().find(|target| target.0 == id).map_or(ChannelType::PERSON, |target| target.1);
+        let complete = self.fixture.cluster.log.iter().all(|(id, ..)| {
+            rules::participants(channel_type(id), id, true).iter().all(|uid| has_conversation(id, uid))
+        });
+        complete
+            && self.unacked.is_empty()
+            && self.fixture.worker.in_flight() == 0
+            && self.fixture.cluster.log.len() == self.sent_count()
     }
 
     fn sent_count(&self) -> usize {
@@ -198,6 +238,7 @@ proptest! {
 fn detects_cursor_that_skips_conversation_wait() {
     let mut runner = TestRunner::deterministic();
     let histories = proptest::collection::vec(event(), 1..60);
-    let fails = (0..500).any(|_| !run(&histories.new_tree(&mut runner).expect("a history").current(), Some(Bug::NoConversationWait)));
+    let fails = (0..500)
+        .any(|_| !run(&histories.new_tree(&mut runner).expect("a history").current(), Some(Bug::NoConversationWait)));
     assert!(fails);
 }

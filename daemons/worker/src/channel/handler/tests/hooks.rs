@@ -14,7 +14,10 @@ impl Fixture {
     /// A hook responds.
     pub(super) fn respond_hook(&mut self, request_id: u64, response: HookDecision<'_>) -> &mut Self {
         let incarnation = self.worker.rules.incarnation;
-        self.deliver_item(Kind::Verdict, &item::Verdict { worker_incarnation: incarnation, request_id, decision: response })
+        self.deliver_item(
+            Kind::Verdict,
+            &item::Verdict { worker_incarnation: incarnation, request_id, decision: response },
+        )
     }
 
     pub(super) fn deliver_item<'a>(&mut self, kind: Kind, item: &impl item::Body<'a>) -> &mut Self {
@@ -28,7 +31,9 @@ impl Fixture {
 
     /// A message with a `client_msg_no`.
     fn send_with_msg_no(&mut self, id: i64, client_msg_no: &str, payload: &[u8]) -> &mut Self {
-        self.send_modified(id, PERSON, "u1", |send| (send.message.client_msg_no, send.message.payload) = (client_msg_no, payload));
+        self.send_modified(id, PERSON, "u1", |send| {
+            (send.message.client_msg_no, send.message.payload) = (client_msg_no, payload)
+        });
         self
     }
 
@@ -56,7 +61,10 @@ fn hook_requests_run_concurrently_and_order_is_kept() {
         .respond_hook(2, HookDecision::Refuse(Reason::NOT_ALLOW_SEND))
         .run_until_idle();
     assert_eq!(fixture.cluster.log.len(), 0, "nothing overtakes the first");
-    fixture.respond_hook(1, HookDecision::Allow).respond_hook(4, HookDecision::Refuse(Reason::SUCCESS)).run_until_idle();
+    fixture
+        .respond_hook(1, HookDecision::Allow)
+        .respond_hook(4, HookDecision::Refuse(Reason::SUCCESS))
+        .run_until_idle();
     assert_eq!(
         fixture.out.acks,
         [success_ack(1, 1), (2, 2, 0, Reason::NOT_ALLOW_SEND), success_ack(3, 2), (4, 4, 0, Reason::SYSTEM_ERROR)]
@@ -91,7 +99,10 @@ fn refused_senders_and_other_channel_types_skip_hook() {
     // Hooks also see messages of the backend, and messages that are not stored.
     fixture.send(4, "g1", GROUP, "api").send_with(5, PERSON, "u1", 1, false).run_until_idle();
     assert_eq!(fixture.hook_request_ids(), [1, 2]);
-    fixture.respond_hook(1, HookDecision::Refuse(Reason::NOT_ALLOW_SEND)).respond_hook(2, HookDecision::Allow).run_until_idle();
+    fixture
+        .respond_hook(1, HookDecision::Refuse(Reason::NOT_ALLOW_SEND))
+        .respond_hook(2, HookDecision::Allow)
+        .run_until_idle();
     assert_eq!((fixture.cluster.log.len(), fixture.out.delivers.last().map(|deliver| deliver.0)), (1, Some(5)));
 }
 
@@ -116,16 +127,23 @@ fn duplicate_send_reuses_hook_response() {
     fixture.send_with_msg_no(4, "n1", b"damn").flush().respond_lookups();
     assert_eq!(fixture.hook_request_ids(), [1, 2]);
     fixture.respond_hook(2, HookDecision::Allow).run_until_idle();
-    assert_eq!(fixture.stored_payloads(), [&b"****"[..], b"****", b"other", b"****"], "the test cluster compares only ids");
+    assert_eq!(
+        fixture.stored_payloads(),
+        [&b"****"[..], b"****", b"other", b"****"],
+        "the test cluster compares only ids"
+    );
 
     // A later repetition is found by its original payload, under the id of the first attempt.
     fixture.out.acks.clear();
     fixture.send_with_msg_no(5, "n1", b"damn").flush();
     let (request_id, queries) = fixture.out.lookups.pop().expect("a lookup");
-    let payload =
-        queries.iter().find_map(|query| if let Some(pb::query::Of::Stored(key)) = &query.of { key.payload.clone() } else { None });
+    let payload = queries
+        .iter()
+        .find_map(|query| if let Some(pb::query::Of::Stored(key)) = &query.of { key.payload.clone() } else { None });
     assert_eq!(payload.as_deref(), Some(&b"damn"[..]));
-    fixture.worker.on_lookup_done(request_id, Some(vec![pb::Answer { message_id: 1, number: 1, ..Default::default() }]));
+    fixture
+        .worker
+        .on_lookup_done(request_id, Some(vec![pb::Answer { message_id: 1, number: 1, ..Default::default() }]));
     fixture.run_until_idle();
     assert_eq!((fixture.out.acks.clone(), fixture.hook_request_ids()), (vec![(5, 1, 1, Reason::SUCCESS)], vec![1, 2]));
 }
@@ -162,7 +180,13 @@ fn plugins_run_after_backend_hook_and_get_device() {
     let send = ChannelSend::decode(&body).expect("own bytes");
     let device = item::Device { id: "phone", ..item::Device::default() };
     let body = Encoder::default().encode(&item::DeviceSend { send, device });
-    let delivery = Delivery { position: fixture.position, kind: Kind::ChannelSend, replay: false, bucket: Bucket::default(), body };
+    let delivery = Delivery {
+        position: fixture.position,
+        kind: Kind::ChannelSend,
+        replay: false,
+        bucket: Bucket::default(),
+        body,
+    };
     fixture.worker.on_item(user_worker(), delivery, fixture.now, &mut fixture.out);
     fixture.run_until_idle().respond_hook(1, HookDecision::ReplacePayload(b"new")).run_until_idle();
     let last = fixture.out.hook_requests.last().expect("a second question");
@@ -171,7 +195,10 @@ fn plugins_run_after_backend_hook_and_get_device() {
     assert_eq!((fixture.out.acks.clone(), fixture.stored_payloads()), (vec![success_ack(1, 1)], vec![&b"new"[..]]));
     // The plugin is removed while a message waits for the backend.
     fixture.send(2, PERSON.0, PERSON.1, "u1").run_until_idle();
-    fixture.deliver_item(Kind::SendHook, &item::SendHook { enabled: false }).respond_hook(3, HookDecision::Allow).run_until_idle();
+    fixture
+        .deliver_item(Kind::SendHook, &item::SendHook { enabled: false })
+        .respond_hook(3, HookDecision::Allow)
+        .run_until_idle();
     assert_eq!((fixture.out.acks.last(), fixture.out.hook_requests.len()), (Some(&success_ack(2, 2)), 3));
 }
 
@@ -189,8 +216,8 @@ fn messages_wait_for_plugin_host_report_at_start() {
     assert_eq!((fixture.hook_request_ids(), fixture.out.acks.len()), (vec![1], 0), "no message bypasses the plugin");
     fixture.respond_hook(1, HookDecision::Allow).run_until_idle();
     assert_eq!(fixture.out.acks.len(), 1);
-    // The wait ends in three cases: the host reports no plugin with this hook, the host exits, or it never reports (like a host of the first
-    // release).
+    // The wait ends in three cases: the host reports no plugin with this hook, the host exits, or it never reports
+    // (like a host of the first release).
     let triggers: [fn(&mut Fixture); 3] = [
         |fixture| {
             fixture.deliver_item(Kind::SendHook, &item::SendHook { enabled: false });

@@ -31,11 +31,13 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    /// Whatever happens to replies: a channel has one append in flight; the log has the messages in the order in which they were sent, without
-    /// gaps or duplicates; every SEND is answered once, with its sequence; and everything is distributed in the order of the log.
+    /// Whatever happens to replies: a channel has one append in flight; the log has the messages in the order in which
+    /// they were sent, without gaps or duplicates; every SEND is answered once, with its sequence; and everything is
+    /// distributed in the order of the log.
     #[test]
     fn order_and_single_ack_hold_for_any_replies(steps in proptest::collection::vec(step(), 1..120), with_hook: bool) {
-        let before_send = with_hook.then(|| BeforeSendConfig { timeout_ms: 200, allow_on_timeout: true, ..BeforeSendConfig::default() });
+        let before_send = with_hook.then(
+            || BeforeSendConfig { timeout_ms: 200, allow_on_timeout: true, ..BeforeSendConfig::default() });
         let mut fixture = Fixture::new(Rules { batch_messages_max: 3, before_send, ..Rules::default() });
         let names = ["u2@u1", "u3@u1", "u4@u1"];
         let (mut sent, mut distributed) = (Vec::new(), Vec::new());
@@ -62,8 +64,10 @@ proptest! {
                 }
                 Step::Append(_) => {}
                 Step::HookResponse(pick, change) if !fixture.out.hook_requests.is_empty() => {
-                    let hook_request_id = fixture.out.hook_requests.remove(pick.index(fixture.out.hook_requests.len())).1;
-                    fixture.respond_hook(hook_request_id, if change { HookDecision::ReplacePayload(b"changed") } else { HookDecision::Allow }).flush();
+                    let hook_request_id = fixture.out.hook_requests.remove(pick.index(fixture.out.hook_requests.len()))
+                        .1;
+                    fixture.respond_hook(hook_request_id,
+                        if change { HookDecision::ReplacePayload(b"changed") } else { HookDecision::Allow }).flush();
                 }
                 Step::HookResponse(..) => {}
                 Step::Settle => {
@@ -96,7 +100,8 @@ proptest! {
         }
         for name in names {
             let ids: Vec<i64> = sent.iter().filter(|(n, _)| *n == name).map(|(_, id)| *id).collect();
-            let log: Vec<i64> = fixture.cluster.log.iter().filter(|(entry, ..)| entry == name).map(|(_, id, _)| *id).collect();
+            let log: Vec<i64> = fixture.cluster.log.iter().filter(|(entry, ..)| entry == name).map(|(_, id, _)| *id)
+                .collect();
             prop_assert_eq!(&log, &ids);
             let acks: Vec<_> = fixture.out.acks.iter().filter(|entry| ids.contains(&entry.0)).collect();
             prop_assert_eq!(acks.iter().map(|entry| entry.0).collect::<Vec<_>>(), ids.clone());

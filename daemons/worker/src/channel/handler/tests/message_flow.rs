@@ -16,7 +16,8 @@ fn group_message_is_checked_stored_acked_and_distributed() {
     fixture.respond_appends();
     assert_eq!(fixture.out.acks, [success_ack(1, 1), success_ack(2, 2)]);
     fixture.respond_members();
-    let delivered: Vec<_> = fixture.out.delivers.iter().map(|deliver| (deliver.0, deliver.1, deliver.2.join(","), deliver.3)).collect();
+    let delivered: Vec<_> =
+        fixture.out.delivers.iter().map(|deliver| (deliver.0, deliver.1, deliver.2.join(","), deliver.3)).collect();
     let receivers = "u1,u2".to_owned();
     assert_eq!(delivered, [(1, 1, receivers.clone(), Keep::UntilSettled), (2, 2, receivers, Keep::UntilSettled)]);
     // The cursor advances when the Delivers are settled.
@@ -33,7 +34,11 @@ fn group_message_is_checked_stored_acked_and_distributed() {
 fn refuses_non_members_bans_and_deny_lists() {
     let mut fixture = Fixture::new(Rules::default());
     fixture.cluster.rows.extend(["member g1 u1", "ban g2", "deny u2 u1"].map(str::to_owned));
-    fixture.send(1, "g1", GROUP, "eve").send(2, "g2", GROUP, "api").send(3, "u2@u1", ChannelType::PERSON, "u1").run_until_idle();
+    fixture
+        .send(1, "g1", GROUP, "eve")
+        .send(2, "g2", GROUP, "api")
+        .send(3, "u2@u1", ChannelType::PERSON, "u1")
+        .run_until_idle();
     fixture.send(4, "u2@u1", ChannelType::PERSON, "u2").send(5, "u1@robot", ChannelType::PERSON, "u1").run_until_idle();
     let reasons: Vec<_> = fixture.out.acks.iter().map(|ack| (ack.0, ack.3.0)).collect();
     // Message 2 came through the API: it gets no SENDACK, and it is settled but not stored.
@@ -82,7 +87,8 @@ fn rule_and_member_changes_apply_after_invalidation() {
     fixture.cluster.rows.extend(["member g1 u9", "deny u2 u1"].map(str::to_owned));
     fixture.worker.invalidate("g1", GROUP, &MemberChange::Unknown);
     let body = Encoder::default().encode(&PersonRulesChanged { uid: "u2" });
-    let delivery = Delivery { position: 9, kind: Kind::PersonRulesChanged, replay: false, bucket: Bucket::default(), body };
+    let delivery =
+        Delivery { position: 9, kind: Kind::PersonRulesChanged, replay: false, bucket: Bucket::default(), body };
     fixture.worker.on_item(user_worker(), delivery, NOW, &mut fixture.out);
     assert_eq!(fixture.out.settled.last(), Some(&9));
     fixture.out.delivers.clear();
@@ -113,11 +119,18 @@ fn events_stay_ordered_with_messages() {
     fixture.send(1, "g1", GROUP, "u1").run_until_idle();
     fixture.worker.enqueue_event(&ChannelKey::new("g1", GROUP), body, fixture.now);
     fixture.run_until_idle();
-    assert_eq!((fixture.out.delivers.len(), fixture.out.events.len()), (0, 0), "an event does not overtake its message");
+    assert_eq!(
+        (fixture.out.delivers.len(), fixture.out.events.len()),
+        (0, 0),
+        "an event does not overtake its message"
+    );
     fixture.out.congested = false;
     fixture.worker.unblock_all(fixture.now, &mut fixture.out);
     fixture.run_until_idle();
-    assert_eq!((fixture.out.delivers.len(), &*fixture.out.events), (1, &[("e1".to_owned(), vec!["u1".to_owned(), "u2".to_owned()])][..]));
+    assert_eq!(
+        (fixture.out.delivers.len(), &*fixture.out.events),
+        (1, &[("e1".to_owned(), vec!["u1".to_owned(), "u2".to_owned()])][..])
+    );
 }
 
 #[test]
@@ -137,10 +150,14 @@ fn edit_notice_follows_message_and_omits_id_in_large_channels() {
             receivers: Receivers::NONE,
         };
         let body = Encoder::default().encode(&notice);
-        let delivery = Delivery { position: 99, kind: Kind::EditNotice, replay: false, bucket: Bucket::default(), body };
+        let delivery =
+            Delivery { position: 99, kind: Kind::EditNotice, replay: false, bucket: Bucket::default(), body };
         fixture.worker.on_item(user_worker(), delivery, fixture.now, &mut fixture.out);
         fixture.run_until_idle();
-        assert_eq!((fixture.out.delivers.len(), fixture.out.events.len(), fixture.out.settled.last()), (0, 0, Some(&99)));
+        assert_eq!(
+            (fixture.out.delivers.len(), fixture.out.events.len(), fixture.out.settled.last()),
+            (0, 0, Some(&99))
+        );
         fixture.out.congested = false;
         fixture.worker.unblock_all(fixture.now, &mut fixture.out);
         fixture.run_until_idle();

@@ -12,11 +12,15 @@ pub(super) fn table(pool: &str, slots: &[u32], next: &[u32], held: bool) -> wk_r
 
 /// Like [`table`], with processes in some of the slots.
 fn table_with(pool: &str, slots: &[u32], next: &[u32], held: bool, running: &[u32]) -> wk_rpc::Table {
-    let single_slot = |daemon: &str| node::PoolSlots { daemon: daemon.into(), slots: vec![0], ..node::PoolSlots::default() };
+    let single_slot =
+        |daemon: &str| node::PoolSlots { daemon: daemon.into(), slots: vec![0], ..node::PoolSlots::default() };
     let mut pools = vec![single_slot("worker.channel"), single_slot("worker.push")];
     pools.retain(|other| other.daemon != pool);
     pools.push(node::PoolSlots { daemon: pool.into(), slots: slots.to_vec(), next: next.to_vec(), held });
-    let instances = running.iter().map(|slot| node::Instance { name: format!("{pool}@{slot}"), ..node::Instance::default() }).collect();
+    let instances = running
+        .iter()
+        .map(|slot| node::Instance { name: format!("{pool}@{slot}"), ..node::Instance::default() })
+        .collect();
     node::Table { epoch: 1, pools, instances, ..node::Table::default() }.into()
 }
 
@@ -37,7 +41,11 @@ impl Fixture {
     }
 
     fn open_buckets(&mut self, (activation_id, buckets): &(u64, Vec<u16>)) -> &mut Self {
-        self.worker.on_cursors_loaded(*activation_id, 4, &buckets.iter().map(|bucket| (*bucket, 0)).collect::<Vec<_>>());
+        self.worker.on_cursors_loaded(
+            *activation_id,
+            4,
+            &buckets.iter().map(|bucket| (*bucket, 0)).collect::<Vec<_>>(),
+        );
         self.worker.open_buckets(*activation_id, buckets);
         self.flush()
     }
@@ -166,7 +174,11 @@ fn distribution_pauses_while_receivers_move() {
     let hold = table("worker.push", &[0], &[0, 1], false);
     fixture.worker.on_table(&hold, ProcessAddr::local(0), &mut fixture.out);
     fixture.send(2, "g1", GROUP, "u1").run_until_idle();
-    assert_eq!((fixture.out.delivers.len(), fixture.out.acks.len()), (1, 2), "the message is still stored and answered");
+    assert_eq!(
+        (fixture.out.delivers.len(), fixture.out.acks.len()),
+        (1, 2),
+        "the message is still stored and answered"
+    );
     assert!(!fixture.worker.can_move_buckets(&hold, 1));
     fixture.settle_delivers();
     assert!(!fixture.worker.can_move_buckets(&hold, 1), "a push worker has not settled a Deliver");
@@ -189,9 +201,17 @@ fn with_lost_deliver(drain: &wk_rpc::Table) -> Fixture {
         std::mem::take(&mut fixture.out.deliver_bodies).into_iter().zip(std::mem::take(&mut fixture.out.delivers))
     {
         if receiver == ProcessAddr::local(1) {
-            fixture.worker.on_deliver_lost(LostItem { receiver, kind: Kind::Deliver, bucket: Bucket::for_key("g"), body, token });
+            fixture.worker.on_deliver_lost(LostItem {
+                receiver,
+                kind: Kind::Deliver,
+                bucket: Bucket::for_key("g"),
+                body,
+                token,
+            });
         } else {
-            fixture.worker.on_deliver_settled(ChannelWorker::token_to_slot(token).expect("a Deliver"), &mut fixture.out);
+            fixture
+                .worker
+                .on_deliver_settled(ChannelWorker::token_to_slot(token).expect("a Deliver"), &mut fixture.out);
         }
     }
     fixture
@@ -201,7 +221,11 @@ fn with_lost_deliver(drain: &wk_rpc::Table) -> Fixture {
 fn lost_deliver_is_resent_to_same_slot_after_cancelled_move() {
     let mut fixture = with_lost_deliver(&table("worker.push", &[0, 1], &[0], true));
     for (running, sent) in [(&[0][..], 0), (&[0, 1][..], 1)] {
-        fixture.worker.on_table(&table_with("worker.push", &[0, 1], &[], false, running), ProcessAddr::local(0), &mut fixture.out);
+        fixture.worker.on_table(
+            &table_with("worker.push", &[0, 1], &[], false, running),
+            ProcessAddr::local(0),
+            &mut fixture.out,
+        );
         fixture.worker.unblock_all(fixture.now, &mut fixture.out);
         assert_eq!(fixture.out.delivers.len(), sent);
     }
@@ -236,9 +260,11 @@ fn bucket_move_shortens_hook_timeout() {
         ("worker.channel", [(&moving_id, &staying_id), (&staying_id, &moving_id)]),
         ("worker.user", [(&staying_id, &moving_id), (&moving_id, &staying_id)]),
     ] {
-        let before_send = Some(BeforeSendConfig { channel_types: Vec::new(), timeout_ms: 4_000, allow_on_timeout: true });
+        let before_send =
+            Some(BeforeSendConfig { channel_types: Vec::new(), timeout_ms: 4_000, allow_on_timeout: true });
         let mut fixture = Fixture::new(Rules { before_send, ..Rules::default() });
-        let steps = [table(pool, &[0], &[0, 1], false), table(pool, &[0], &[], false), table(pool, &[0], &[0, 1], false)];
+        let steps =
+            [table(pool, &[0], &[0, 1], false), table(pool, &[0], &[], false), table(pool, &[0], &[0, 1], false)];
         for (id, (group, uid)) in [(1, first), (2, second)] {
             fixture.cluster.rows.insert(format!("member {group} {uid}"));
             fixture.send(id, group, GROUP, uid);

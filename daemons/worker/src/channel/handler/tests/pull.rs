@@ -7,7 +7,8 @@ use super::*;
 impl Fixture {
     fn respond_pull(&mut self, found: PullOutcome) -> &mut Self {
         let request_id = self.out.pulls.last().expect("a question").0;
-        self.deliver_item(Kind::Pulled, &PullResponse { worker_incarnation: 0, request_id, outcome: found }).run_until_idle()
+        self.deliver_item(Kind::Pulled, &PullResponse { worker_incarnation: 0, request_id, outcome: found })
+            .run_until_idle()
     }
 
     fn advance_time(&mut self, ms: u64) -> &mut Self {
@@ -21,10 +22,16 @@ impl Fixture {
 fn only_first_message_waits_for_pull() {
     let mut fixture = Fixture::new(Rules { pull_enabled: true, idle_ttl_ms: u64::MAX, ..Rules::default() });
     fixture.send(1, "g1", GROUP, "u1").send(2, "u2@u1", ChannelType::PERSON, "u1").run_until_idle();
-    assert_eq!((fixture.out.acks.clone(), fixture.out.pulls.clone()), (vec![success_ack(2, 1)], vec![(1, "g1".to_owned())]));
+    assert_eq!(
+        (fixture.out.acks.clone(), fixture.out.pulls.clone()),
+        (vec![success_ack(2, 1)], vec![(1, "g1".to_owned())])
+    );
     fixture.cluster.rows.insert("member g1 u1".into());
     fixture.respond_pull(PullOutcome::Stored).send(3, "g1", GROUP, "u1").run_until_idle();
-    assert_eq!((fixture.out.acks.get(1..), fixture.out.pulls.len()), (Some(&[success_ack(1, 1), success_ack(3, 2)][..]), 1));
+    assert_eq!(
+        (fixture.out.acks.get(1..), fixture.out.pulls.len()),
+        (Some(&[success_ack(1, 1), success_ack(3, 2)][..]), 1)
+    );
     // Rows are requested again from time to time. No message waits for that, and a failure changes nothing.
     fixture.advance_time(600_000).send(4, "g1", GROUP, "u1").run_until_idle();
     assert_eq!((fixture.out.acks.last(), fixture.out.pulls.len()), (Some(&success_ack(4, 3)), 2));
@@ -35,7 +42,12 @@ fn only_first_message_waits_for_pull() {
 #[test]
 fn failed_pull_gives_system_error_instead_of_non_member() {
     let mut fixture = Fixture::new(Rules { pull_enabled: true, ..Rules::default() });
-    fixture.send(1, "g1", GROUP, "u1").run_until_idle().respond_pull(PullOutcome::Failed).send(2, "g1", GROUP, "u1").run_until_idle();
+    fixture
+        .send(1, "g1", GROUP, "u1")
+        .run_until_idle()
+        .respond_pull(PullOutcome::Failed)
+        .send(2, "g1", GROUP, "u1")
+        .run_until_idle();
     let error_ack = |id| (id, id, 0, Reason::SYSTEM_ERROR);
     assert_eq!((fixture.out.acks.clone(), fixture.out.pulls.len()), (vec![error_ack(1), error_ack(2)], 1));
     // At the next attempt, the api does not respond at all.

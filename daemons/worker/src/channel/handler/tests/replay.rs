@@ -55,7 +55,11 @@ fn activating_fixture() -> Fixture {
 
 impl Fixture {
     fn load_cursors(&mut self, index: u64) {
-        self.worker.on_cursors_loaded(self.out.last_activation_id, 4, &(0..1024).map(|n| (n, index)).collect::<Vec<_>>());
+        self.worker.on_cursors_loaded(
+            self.out.last_activation_id,
+            4,
+            &(0..1024).map(|n| (n, index)).collect::<Vec<_>>(),
+        );
     }
 
     fn open_all_buckets(&mut self) {
@@ -69,7 +73,10 @@ impl Fixture {
 
     /// The push workers settle one Deliver.
     fn settle_deliver(&mut self, index: usize) {
-        self.worker.on_deliver_settled(ChannelWorker::token_to_slot(self.out.delivers[index].4).expect("a Deliver"), &mut self.out);
+        self.worker.on_deliver_settled(
+            ChannelWorker::token_to_slot(self.out.delivers[index].4).expect("a Deliver"),
+            &mut self.out,
+        );
     }
 }
 
@@ -106,7 +113,8 @@ fn retried_activation_ignores_settlements_of_first_attempt() {
     fixture.flush();
     fixture.open_all_buckets();
     assert_eq!(fixture.out.delivers.iter().map(|deliver| deliver.0).collect::<Vec<_>>(), [5, 6, 5, 6]);
-    // Both copies of the first message are settled. No copy of the second message is settled, so the cursor must not pass it: a crash would lose it.
+    // Both copies of the first message are settled. No copy of the second message is settled, so the cursor must not
+    // pass it: a crash would lose it.
     fixture.settle_deliver(0);
     fixture.settle_deliver(2);
     assert_eq!(fixture.unsaved_cursors(), [0_u64; 0]);
@@ -125,7 +133,11 @@ fn restored_delivered_entry_only_creates_conversations() {
     fixture.worker.replay(&pb::JournalEntry { delivered: true, ..journal_entry(11, PERSON, &[5], &[]) }, NOW);
     fixture.run_until_idle();
     fixture.open_all_buckets();
-    assert_eq!((fixture.out.delivers.len(), fixture.unsaved_cursors()), (0, vec![]), "the cursor waits for the conversations");
+    assert_eq!(
+        (fixture.out.delivers.len(), fixture.unsaved_cursors()),
+        (0, vec![]),
+        "the cursor waits for the conversations"
+    );
     let requests: Vec<_> = std::mem::take(&mut fixture.out.conversations);
     assert_eq!(requests.iter().map(|(_, changes)| changes.len()).collect::<Vec<_>>(), [2]);
     fixture.worker.on_conversations_created(requests[0].0, true, NOW, &mut fixture.out);
@@ -139,7 +151,8 @@ fn replayed_message_keeps_sender_channel_id() {
     fixture.worker.replay(&journal_entry(11, ("u1@bot", ChannelType::AGENT), &[5, 6], &["bot", "u1@bot"]), NOW);
     fixture.worker.replay(&journal_entry(12, PERSON, &[7], &[]), NOW);
     fixture.flush();
-    let channel_ids: Vec<_> = fixture.out.channel_ids.iter().map(|(id, channel_ids)| (id.as_str(), channel_ids.as_str())).collect();
+    let channel_ids: Vec<_> =
+        fixture.out.channel_ids.iter().map(|(id, channel_ids)| (id.as_str(), channel_ids.as_str())).collect();
     assert_eq!(channel_ids, [("u1@bot", "bot"), ("u1@bot", "u1@bot"), ("u2@u1", "")]);
 }
 
@@ -164,7 +177,8 @@ fn command_goes_only_to_explicit_receivers() {
         send.receivers = Receivers::new(count, &bytes);
     });
     fixture.run_until_idle();
-    let delivered: Vec<_> = fixture.out.delivers.iter().map(|deliver| (deliver.1, deliver.2.join(","), deliver.3)).collect();
+    let delivered: Vec<_> =
+        fixture.out.delivers.iter().map(|deliver| (deliver.1, deliver.2.join(","), deliver.3)).collect();
     assert_eq!(delivered, [(0, "u1,u3".to_owned(), Keep::UntilConfirmed)]);
     assert_eq!((fixture.out.member_loads.len(), fixture.out.appends.len(), fixture.out.settled.len()), (0, 0, 0));
     fixture.settle_delivers();

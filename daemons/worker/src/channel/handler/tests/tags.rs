@@ -1,4 +1,5 @@
-//! Tests the cached lists of receivers (*tags*): what operators see of them, and how they are updated when members change.
+//! Tests the cached lists of receivers (*tags*): what operators see of them, and how they are updated when members
+//! change.
 
 use std::sync::Arc;
 
@@ -58,14 +59,21 @@ fn member_changes_update_tag_without_reload() {
     assert_eq!(fixture.out.delivers[0].2, to_strings(&["u1", "u3"]));
 }
 
-/// A long list of users is written in many parts. Each part is cheap, and the next message builds one list from all of them.
+/// A long list of users is written in many parts. Each part is cheap, and the next message builds one list from all of
+/// them.
 #[test]
 fn many_member_changes_rebuild_tag_once() {
     let mut fixture = Fixture::new(Rules::default());
     let members: Vec<String> = (0..5_000).map(|n| format!("u{n}")).collect();
     fixture.cluster.rows.extend(members.iter().map(|uid| format!("member g1 {uid}")));
     fixture.send(1, "g1", GROUP, "api").run_until_idle();
-    let tag = |fixture: &Fixture| match &fixture.worker.channels.get(fixture.worker.channels.find("g1", GROUP).unwrap()).unwrap().tag {
+    let tag = |fixture: &Fixture| match &fixture
+        .worker
+        .channels
+        .get(fixture.worker.channels.find("g1", GROUP).unwrap())
+        .unwrap()
+        .tag
+    {
         TagState::Ready(tag) => Arc::clone(tag),
         other => unreachable!("{other:?}"),
     };

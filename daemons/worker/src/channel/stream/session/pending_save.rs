@@ -65,7 +65,11 @@ impl Session {
         let pending = self.pending_save.as_mut().filter(|pending| !pending.in_flight)?;
         let text = pending.final_text.clone()?;
         (pending.in_flight, pending.attempts) = (true, pending.attempts + 1);
-        Some(StreamEnd { stream, text, failed: self.committing.as_ref().is_some_and(|(_, change)| change.is_failure()) })
+        Some(StreamEnd {
+            stream,
+            text,
+            failed: self.committing.as_ref().is_some_and(|(_, change)| change.is_failure()),
+        })
     }
 
     /// Records that the message has its text, or will not get it.
@@ -87,7 +91,9 @@ impl Session {
         let resumed = pending.save.resumed;
         let mut commands = vec![pb::Command { routing_id: self.channel.id.to_string(), change: Some(change) }];
         commands.extend(row.map(|row| row.put_command(&self.client_msg_no)));
-        commands.extend(resumed.then(|| change_open_streams(pb::command::Change::Add, vec![self.client_msg_no.to_string()])));
+        commands.extend(
+            resumed.then(|| change_open_streams(pb::command::Change::Add, vec![self.client_msg_no.to_string()])),
+        );
         Some(commands)
     }
 
@@ -113,7 +119,8 @@ impl Session {
             self.respond(&mut item, &event, output);
             match pending.completed {
                 Some(completed) => {
-                    let sender_channel_id = if self.channel.kind == ChannelType::AGENT { event.sender_channel_id } else { "" };
+                    let sender_channel_id =
+                        if self.channel.kind == ChannelType::AGENT { event.sender_channel_id } else { "" };
                     output.send_completed(&self.channel, sender_channel_id, completed, item.origin);
                 }
                 None => output.settle(item.origin),
@@ -121,7 +128,8 @@ impl Session {
         }
     }
 
-    /// Handles a save that failed or has an unknown outcome. It will be repeated unchanged. Returns the number of attempts.
+    /// Handles a save that failed or has an unknown outcome. It will be repeated unchanged. Returns the number of
+    /// attempts.
     pub(in crate::channel::stream) fn on_save_failed(&mut self, outcome_unknown: bool) -> u32 {
         let Some(pending) = &mut self.pending_save else { return 0 };
         pending.in_flight = false;
@@ -134,7 +142,8 @@ impl Session {
         self.pending_save.as_ref().is_some_and(|pending| pending.outcome_unknown)
     }
 
-    /// Abandons a save that is certainly not stored. The event that has waited for it is refused. Deltas go into the next save.
+    /// Abandons a save that is certainly not stored. The event that has waited for it is refused. Deltas go into the
+    /// next save.
     pub(in crate::channel::stream) fn abandon_save(&mut self, refusal: EventRefusal, output: &mut impl Output) {
         self.pending_save = None;
         if let Some((item, _)) = self.committing.take() {

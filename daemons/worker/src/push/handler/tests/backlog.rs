@@ -3,7 +3,8 @@
 use super::*;
 use crate::limits::BACKLOG_BYTES_MAX;
 
-/// A worker that knows gateway 0 here and one on node 2, each with a session of level master. Also returns both connections.
+/// A worker that knows gateway 0 here and one on node 2, each with a session of level master. Also returns both
+/// connections.
 fn push_with_remote(remote: ProcessAddr, out: &mut FakeOutput) -> (PushWorker, ConnId, ConnId) {
     let (local_conn, remote_conn) = (conn(0, 1), ConnId::new(remote.node(), 0, 1));
     let mut push_worker = push_with(&[], out);
@@ -26,7 +27,13 @@ fn full_remote_link_delays_only_its_own_clients() {
     let mut out = FakeOutput::default();
     let (mut push, local_conn, remote_conn) = push_with_remote(remote, &mut out);
     let (count, list) = Receivers::encode_list(["near", "far"]);
-    let event = EventOut { occurred_at_ms: 7, id: "e1", kind: "stream.delta", data: b"{}", receivers: Receivers::new(count, &list) };
+    let event = EventOut {
+        occurred_at_ms: 7,
+        id: "e1",
+        kind: "stream.delta",
+        data: b"{}",
+        receivers: Receivers::new(count, &list),
+    };
     push.on_item(channel_worker(), item(Kind::Deliver, 1, message(1, 0, ConnId::NONE, &["near", "far"])), &mut out);
     push.on_item(channel_worker(), item(Kind::EventOut, 2, Encoder::default().encode(&event)), &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 3, message(2, 0, ConnId::NONE, &["far"])), &mut out);
@@ -34,11 +41,17 @@ fn full_remote_link_delays_only_its_own_clients() {
     out.full_gateways = vec![remote];
     push.run(at(0), &mut out);
     let sent_conns = |out: &FakeOutput| out.sent.iter().map(|(conn, ..)| *conn).collect::<Vec<_>>();
-    assert_eq!((sent_conns(&out), push.waiting_count()), (vec![local_conn; 3], 3), "the far client's own message is not queued for it");
-    let tokens = |out: &mut FakeOutput| std::mem::take(&mut out.sent).iter().map(|(.., token)| *token).collect::<Vec<_>>();
+    assert_eq!(
+        (sent_conns(&out), push.waiting_count()),
+        (vec![local_conn; 3], 3),
+        "the far client's own message is not queued for it"
+    );
+    let tokens =
+        |out: &mut FakeOutput| std::mem::take(&mut out.sent).iter().map(|(.., token)| *token).collect::<Vec<_>>();
     push.on_settled(&tokens(&mut out), &mut out);
     assert_eq!(out.settled, [Origin::new(PeerId(100), 4)]);
-    // Two more Delivers are queued behind the waiting ones: a duplicate, and a new one that arrives when the link has capacity again.
+    // Two more Delivers are queued behind the waiting ones: a duplicate, and a new one that arrives when the link has
+    // capacity again.
     push.on_item(channel_worker(), item(Kind::Deliver, 5, message(1, 0, ConnId::NONE, &["near", "far"])), &mut out);
     push.run(at(0), &mut out);
     push.on_item(channel_worker(), item(Kind::Deliver, 6, message(4, 0, ConnId::NONE, &["far"])), &mut out);
@@ -48,7 +61,10 @@ fn full_remote_link_delays_only_its_own_clients() {
     assert_eq!((&*out.item_per_frame, out.current_item), (&[Some(1), Some(2), Some(3), Some(6)][..], None));
     push.on_settled(&tokens(&mut out), &mut out);
     out.settled.sort_by_key(|origin| origin.position());
-    assert_eq!((out.settled.iter().map(|origin| origin.position()).collect::<Vec<_>>(), push.is_idle()), ((1..=6).collect(), true));
+    assert_eq!(
+        (out.settled.iter().map(|origin| origin.position()).collect::<Vec<_>>(), push.is_idle()),
+        ((1..=6).collect(), true)
+    );
 }
 
 #[test]
@@ -67,8 +83,8 @@ fn deferred_message_is_missed_if_conn_closes() {
     assert_eq!(out.offline, [("g1".to_owned(), vec!["far".to_owned()], 0)]);
 }
 
-/// A worker whose buffer for the gateway `remote` is full, and which then gets a message for a client of this node. Also returns that client's
-/// connection.
+/// A worker whose buffer for the gateway `remote` is full, and which then gets a message for a client of this node.
+/// Also returns that client's connection.
 fn push_with_full_backlog(remote: ProcessAddr, out: &mut FakeOutput) -> (PushWorker, ConnId) {
     out.full_gateways = vec![remote];
     let (mut push_worker, local_conn, _) = push_with_remote(remote, out);

@@ -59,7 +59,10 @@ fn suspended_app_is_reported_once_then_immediately() {
     let mut fixture = Fixture::new(Some(SUSPEND_AFTER_MS), &[PHONE]);
     fixture.notices_within(5_000);
     fixture.send(1);
-    assert_eq!((fixture.notices_within(SUSPEND_AFTER_MS - 100), fixture.notices_within(SUSPEND_SCAN_INTERVAL_MS + 200)), (0, 1));
+    assert_eq!(
+        (fixture.notices_within(SUSPEND_AFTER_MS - 100), fixture.notices_within(SUSPEND_SCAN_INTERVAL_MS + 200)),
+        (0, 1)
+    );
     fixture.send(2);
     assert_eq!(fixture.notices_within(0), 1);
     assert_eq!(fixture.out.sent.len(), 2, "both messages are still sent to the phone");
@@ -152,9 +155,11 @@ fn deferred_message_is_reported_if_app_is_suspended() {
     let remote_conn = ConnId::new(NodeId(2), 0, 1);
     fixture.close(PHONE);
     fixture.push.gateways.set_live(BTreeMap::from([(ProcessAddr::local(0), 1), (remote, 1)]));
-    for (kind, body) in
-        [(Kind::SnapshotBegin, Bytes::new()), (Kind::SessionUp, master_session(remote_conn, "ann")), (Kind::SnapshotEnd, Bytes::new())]
-    {
+    for (kind, body) in [
+        (Kind::SnapshotBegin, Bytes::new()),
+        (Kind::SessionUp, master_session(remote_conn, "ann")),
+        (Kind::SnapshotEnd, Bytes::new()),
+    ] {
         fixture.push.on_item(sender, item(kind, 0, body), &mut fixture.out);
     }
     fixture.notices_within(5_000);

@@ -27,14 +27,19 @@ pub(super) struct RefreshResult {
 }
 
 impl NoticeQueue {
-    /// Starts a comparison if the next request of the batch needs one. Returns true then, and the batch waits for [`Self::apply_refresh`].
+    /// Starts a comparison if the next request of the batch needs one. Returns true then, and the batch waits for
+    /// [`Self::apply_refresh`].
     pub(super) fn start_refresh(&mut self, batch_id: u64, batch: &mut Batch) -> bool {
         let units = batch.next_request();
         let unit_count = units.len();
         if unit_count <= batch.refreshed_len {
             return false;
         }
-        let ctx = RefreshContext { now_ms: unix_ms(), last_change_ms: self.store.last_change_ms(), unread_window: self.unread_window };
+        let ctx = RefreshContext {
+            now_ms: unix_ms(),
+            last_change_ms: self.store.last_change_ms(),
+            unread_window: self.unread_window,
+        };
         let notices = units.into_iter().flatten().enumerate().filter(|(_, notice)| notice.kind == Kind::Offline);
         let (indexes, queries): (Vec<_>, Vec<_>) =
             notices.filter_map(|(index, notice)| Some((index, refresh::query_if_stale(&notice.body, ctx)?))).unzip();
@@ -43,12 +48,17 @@ impl NoticeQueue {
         }
         batch.mark_sent();
         let store = Arc::clone(&self.store);
-        self.refreshes.spawn(async move { RefreshResult { batch_id, unit_count, indexes, current: store.current_state(&queries).await } });
+        self.refreshes.spawn(async move {
+            RefreshResult { batch_id, unit_count, indexes, current: store.current_state(&queries).await }
+        });
         true
     }
 
     /// Updates the notices of a batch, which is then due.
-    pub(super) fn apply_refresh(&mut self, RefreshResult { batch_id: batch, unit_count, indexes, current }: RefreshResult) {
+    pub(super) fn apply_refresh(
+        &mut self,
+        RefreshResult { batch_id: batch, unit_count, indexes, current }: RefreshResult,
+    ) {
         // A batch that was skipped is already gone.
         let Some(batch) = self.batches.get_mut(&batch) else { return };
         let current = match current {

@@ -1,4 +1,5 @@
-//! Stores a queue's data in the cluster: waiting notices in the *spool*, and notices that were given up as *dead letters*.
+//! Stores a queue's data in the cluster: waiting notices in the *spool*, and notices that were given up as *dead
+//! letters*.
 
 use std::collections::hash_map::Entry;
 
@@ -24,36 +25,48 @@ const EVICT_PAGE_ROWS: u32 = 500;
 const DEAD_LETTER_BYTES_MAX: usize = 2 << 20;
 
 impl NoticeQueue {
-    /// Writes notices to the spool when workers have kept them for too long. Notices in flight also stay in memory; the others are dropped from
-    /// memory.
+    /// Writes notices to the spool when workers have kept them for too long. Notices in flight also stay in memory; the
+    /// others are dropped from memory.
     pub(super) async fn spill(&mut self, spill_delay: std::time::Duration) {
         let now = Instant::now();
         let in_flight = || {
-            self.batches.values().flat_map(|batch| batch.notices()).chain(self.abandoned.iter().flat_map(|abandoned| &abandoned.notices))
+            self.batches
+                .values()
+                .flat_map(|batch| batch.notices())
+                .chain(self.abandoned.iter().flat_map(|abandoned| &abandoned.notices))
         };
         let all = || in_flight().chain(&self.queue).chain(&self.deferred);
-        let oldest =
-            all().filter_map(|notice| if let Owner::Worker(unsettled) = &notice.owner { Some(unsettled.received_at) } else { None }).min();
+        let oldest = all()
+            .filter_map(
+                |notice| if let Owner::Worker(unsettled) = &notice.owner { Some(unsettled.received_at) } else { None },
+            )
+            .min();
         self.oldest_unsettled_at = oldest;
         if oldest.is_none_or(|received_at| received_at + spill_delay > now) {
             return;
         }
         let unsettled_items = |notices: &mut dyn Iterator<Item = &Notice>| -> Vec<Item> {
-            notices.filter(|notice| matches!(notice.owner, Owner::Worker(_))).map(|notice| (notice.kind, notice.body.clone())).collect()
+            notices
+                .filter(|notice| matches!(notice.owner, Owner::Worker(_)))
+                .map(|notice| (notice.kind, notice.body.clone()))
+                .collect()
         };
         let in_flight = unsettled_items(&mut in_flight());
         let waiting = unsettled_items(&mut self.queue.iter().chain(&self.deferred));
         let (in_flight_rows, waiting_rows) = (split_into_rows(&in_flight), split_into_rows(&waiting));
         match self.store.put(&[in_flight_rows.as_slice(), waiting_rows.as_slice()].concat()).await {
             Ok(positions) => {
-                let positions = in_flight_rows.iter().zip(positions).flat_map(|(row, position)| std::iter::repeat_n(position, row.len()));
+                let positions = in_flight_rows
+                    .iter()
+                    .zip(positions)
+                    .flat_map(|(row, position)| std::iter::repeat_n(position, row.len()));
                 self.mark_spooled(positions.collect());
                 self.has_spool_backlog |= !waiting.is_empty();
                 self.oldest_unsettled_at = None;
             }
             Err(WriteError { err, positions }) => {
-                // Remove the rows that were written, and keep their notices in memory. If these rows were read later, old events would be sent after
-                // newer ones.
+                // Remove the rows that were written, and keep their notices in memory. If these rows were read later,
+                // old events would be sent after newer ones.
                 self.row_refcounts.extend(positions.iter().map(|position| (*position, 0)));
                 self.to_delete.extend(positions);
                 self.spill_retry_at = self.on_write_error(&err);
@@ -107,7 +120,13 @@ impl NoticeQueue {
             Ok(()) => {
                 for AbandonedUnit { notices: unit, attempts, reason } in std::mem::take(&mut self.abandoned) {
                     let (endpoint, event) = (self.endpoint.name(), self.event);
-                    tracing::warn!(endpoint, event, attempts, reason, "an event became a dead letter: others are accepted");
+                    tracing::warn!(
+                        endpoint,
+                        event,
+                        attempts,
+                        reason,
+                        "an event became a dead letter: others are accepted"
+                    );
                     self.finish(vec![unit]);
                 }
             }
@@ -117,11 +136,14 @@ impl NoticeQueue {
 
     /// Returns the dead letter of an event, or several for a message with many receivers.
     fn to_dead_letters(&self, abandoned: &AbandonedUnit) -> Vec<pb::DeadLetter> {
-        let (EncodeResult::Bodies(bodies), _) = self.rules.encode(&[&abandoned.notices], 1, DEAD_LETTER_BYTES_MAX) else {
+        let (EncodeResult::Bodies(bodies), _) = self.rules.encode(&[&abandoned.notices], 1, DEAD_LETTER_BYTES_MAX)
+        else {
             return Vec::new();
         };
-        let spooled_ms =
-            abandoned.notices.iter().find_map(|notice| if let Owner::Spool((time, _)) = notice.owner { Some(time) } else { None });
+        let spooled_ms = abandoned
+            .notices
+            .iter()
+            .find_map(|notice| if let Owner::Spool((time, _)) = notice.owner { Some(time) } else { None });
         let (time_ms, given_up_ms) = (spooled_ms.unwrap_or_else(now_ms), now_ms());
         let dead_letter = |body: Bytes| {
             // The key is derived from the event, so that storing it again after a crash is idempotent.
@@ -162,8 +184,8 @@ impl NoticeQueue {
         }
     }
 
-    /// Removes rows that are too old, and the oldest rows if the spool exceeds its size limit. While the disk is nearly full, each call shrinks the
-    /// spool by a tenth, but keeps rows younger than `BACKLOG_AGE_MIN`.
+    /// Removes rows that are too old, and the oldest rows if the spool exceeds its size limit. While the disk is nearly
+    /// full, each call shrinks the spool by a tenth, but keeps rows younger than `BACKLOG_AGE_MIN`.
     pub(super) async fn evict(&mut self) {
         let backlog_cutoff_ms = now_ms().saturating_sub(millis(BACKLOG_AGE_MIN));
         let mut bytes_max = None;
@@ -207,7 +229,8 @@ impl NoticeQueue {
         }
     }
 
-    /// Reads rows, and updates the time before which rows have expired. None expires while the clock of this node may be wrong.
+    /// Reads rows, and updates the time before which rows have expired. None expires while the clock of this node may
+    /// be wrong.
     async fn fetch_oldest(&mut self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
         let page = self.store.read_oldest(after, limit).await?;
         self.expiry_cutoff_ms = if page.clocks_differ { 0 } else { now_ms().saturating_sub(millis(SPOOL_AGE_MAX)) };
@@ -224,7 +247,9 @@ impl NoticeQueue {
         };
         let mut bytes = page.total_bytes;
         let (mut found, last) = (false, page.rows.last().map(|row| row.position));
-        for row in page.rows.into_iter().filter(|row| !self.row_refcounts.contains_key(&row.position)).collect::<Vec<_>>() {
+        for row in
+            page.rows.into_iter().filter(|row| !self.row_refcounts.contains_key(&row.position)).collect::<Vec<_>>()
+        {
             found = true;
             if bytes > SPOOL_BYTES_MAX || row.position.0 < self.expiry_cutoff_ms {
                 bytes = bytes.saturating_sub(row.bytes);
@@ -243,7 +268,8 @@ impl NoticeQueue {
                 self.store_retry_at = Instant::now() + STORE_RETRY_DELAY;
             }
         }
-        // UNTIL 0.4: a cluster daemon of an earlier release returns only the oldest rows. Then there is no last row, and the next read begins anew.
+        // UNTIL 0.4: a cluster daemon of an earlier release returns only the oldest rows. Then there is no last row,
+        // and the next read begins anew.
         if last.is_some() || page.has_more {
             self.read_cursor = last;
         }
@@ -264,7 +290,8 @@ impl NoticeQueue {
         }
     }
 
-    /// Handles a failed write. Returns the time of the next attempt. If the write was refused, reads and removals continue, because they free disk space.
+    /// Handles a failed write. Returns the time of the next attempt. If the write was refused, reads and removals
+    /// continue, because they free disk space.
     fn on_write_error(&mut self, err: &CallError) -> Instant {
         let previous = self.store_retry_at;
         self.on_store_error(err);

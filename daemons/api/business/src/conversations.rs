@@ -6,6 +6,7 @@
 mod permits;
 pub mod readers;
 mod sync;
+mod sync_fallback;
 mod unread;
 
 use wk_proto::cluster::v1 as pb;
@@ -19,7 +20,9 @@ use crate::access::ChannelView;
 use crate::dto::{ClearUnread, DeleteConversation, InternalChannel, SetUnread, Status};
 use crate::error::{ApiError, INTERNAL, internal_error};
 use crate::history::channel_ref;
-use crate::limits::{CONVERSATIONS_MAX, CONVERSATIONS_PAGE, HEADS_PER_QUERY, INLINE_CONVERSATIONS_MAX};
+use crate::limits::{
+    CONVERSATIONS_MAX, CONVERSATIONS_PAGE, HEADS_PER_QUERY, INLINE_CONVERSATIONS_MAX, QUERIES_PER_LOOKUP,
+};
 use crate::node::{Node, NodeError};
 use crate::thread_pool::move_to_pool;
 use crate::{history_start, memory_budget};
@@ -110,20 +113,13 @@ impl<'a> ConversationPager<'a> {
         Ok(Some(rows))
     }
 
-    /// Reads the remaining pages, and returns the `count` newest conversations for messages that are `filter`, newest
-    /// first. `first_page`: rows that were already read.
-    async fn collect_newest(
-        mut self,
-        first_page: Vec<(ChannelKey, pb::Conversation)>,
-        count: usize,
-        filter: impl Fn(&ConversationEntry) -> bool + Send + Sync,
-    ) -> Result<Vec<ConversationEntry>, NodeError> {
-        let (mut newest, mut page) = (Vec::new(), Some(first_page));
-        while let Some(mut rows) = page {
+    /// Reads all pages, and returns the `count` newest chats, newest first.
+    async fn collect_newest(mut self, count: usize) -> Result<Vec<ConversationEntry>, NodeError> {
+        let mut newest = Vec::new();
+        while let Some(mut rows) = self.next_page().await? {
             rows.retain(|(_, row)| is_chat(row));
-            newest.extend(load_entries(self.node, self.uid, rows).await?.into_iter().filter(&filter));
-            page = self.next_page().await?;
-            if page.is_none() || newest.len() / 2 > count {
+            newest.extend(load_entries(self.node, self.uid, rows).await?);
+            if !self.has_more || newest.len() / 2 > count {
                 newest.sort_by_key(|entry| std::cmp::Reverse(entry.time_ms()));
                 newest.truncate(count);
             }
@@ -132,22 +128,45 @@ impl<'a> ConversationPager<'a> {
     }
 }
 
-/// Reads the conversations that have new messages, in one request and in key order. `None`: the cluster daemon refused
-/// the request, so the caller has to read all conversations.
-pub async fn changed_conversations(
+/// Sends a sync request to the cluster daemon, and advances it to the next batch. Returns the entries of the reply;
+/// more follow while `request.after` is set.
+pub(crate) async fn next_sync_batch(
     node: &dyn Node,
-    request: pb::NewsRequest,
-) -> Result<Option<Vec<pb::News>>, NodeError> {
-    let reply_bytes = |reply: &pb::NewsReply| {
-        reply.news.iter().filter_map(|changed| changed.recent.as_ref()).map(|recent| recent.records.len()).sum()
-    };
-    match memory_budget::read(|| node.changed_conversations(request.clone()), reply_bytes).await {
-        Ok(reply) => Ok(Some(reply.news)),
-        // The user has too many conversations, or has the uid of an erased user. UNTIL 0.4: a cluster daemon of an
-        // earlier release rejects every such request.
-        Err(NodeError::Cluster(err)) if matches!(err.code(), pb::Code::TooLarge | pb::Code::Rejected) => Ok(None),
-        Err(err) => Err(err),
+    request: &mut pb::ConversationSyncRequest,
+) -> Result<Vec<pb::SyncEntry>, NodeError> {
+    // COMPAT: no user can have an invalid uid, so its list is empty.
+    if request.uid.len() > ID_BYTES_MAX {
+        return Ok(Vec::new());
     }
+    let reply_bytes = |reply: &pb::ConversationSyncReply| {
+        reply.entries.iter().filter_map(|entry| entry.recent.as_ref()).map(|recent| recent.records.len()).sum()
+    };
+    let reply = match memory_budget::read(|| node.sync_conversations(request.clone()), reply_bytes).await {
+        // UNTIL 0.5: delete this case. A cluster daemon of release 0.3 does not know the request.
+        Err(NodeError::Cluster(err)) if err.code() == pb::Code::Rejected => {
+            sync_fallback::emulate_sync(node, request).await?
+        }
+        reply => reply?,
+    };
+    if reply.entries.len() > INLINE_CONVERSATIONS_MAX {
+        move_to_pool().await;
+    }
+    request.after = reply.next;
+    Ok(reply.entries)
+}
+
+/// Reads the user's conversations in these channels.
+async fn read_rows(
+    node: &dyn Node,
+    uid: &str,
+    channels: &[ChannelKey],
+) -> Result<Vec<(ChannelKey, Option<pb::Conversation>)>, NodeError> {
+    let mut rows = Vec::with_capacity(channels.len());
+    for chunk in channels.chunks(QUERIES_PER_LOOKUP) {
+        let found = lookup_all(node, chunk.iter().map(|channel| conversation_query(uid, channel)).collect()).await?;
+        rows.extend(chunk.iter().cloned().zip(found.into_iter().map(|response| response.conversation)));
+    }
+    Ok(rows)
 }
 
 /// Reads the heads of the channels of these conversations, in the same order.
@@ -178,8 +197,18 @@ pub async fn read_recent<T: Sync>(
     to_head_query: impl Fn(&T) -> pb::HeadOf + Send + Sync,
     limit: u32,
 ) -> Result<Vec<pb::Recent>, NodeError> {
-    let mut found: Vec<pb::Recent> = Vec::with_capacity(channels.len());
-    let mut bytes = 0_usize;
+    read_remaining_recent(node, channels, Vec::with_capacity(channels.len()), to_head_query, limit).await
+}
+
+/// Like [`read_recent`], when `found` already has the results for the first channels.
+async fn read_remaining_recent<T: Sync>(
+    node: &dyn Node,
+    channels: &[T],
+    mut found: Vec<pb::Recent>,
+    to_head_query: impl Fn(&T) -> pb::HeadOf + Send + Sync,
+    limit: u32,
+) -> Result<Vec<pb::Recent>, NodeError> {
+    let mut bytes = records_bytes(&found);
     while let Some(rest) = channels.get(found.len()..).filter(|rest| !rest.is_empty()) {
         let read = || {
             node.recent_messages(
@@ -223,7 +252,7 @@ pub async fn list_channels(
     check_uid(uid, UID_EMPTY)?;
     let _permit = permits.acquire(uid).await;
     let entries = ConversationPager::new(node, uid)
-        .collect_newest(Vec::new(), conversations_max, |_| true)
+        .collect_newest(conversations_max)
         .await
         .map_err(|err| internal_error(READ_FAILED, &err))?;
     let channel = |entry: ConversationEntry| InternalChannel {
@@ -240,8 +269,7 @@ pub async fn list_newest(
     permits: &ReadPermits,
     uid: &str,
 ) -> Result<Vec<ConversationEntry>, NodeError> {
-    let mut entries =
-        ConversationPager::new(node, uid).collect_newest(Vec::new(), CONVERSATIONS_MAX + 1, |_| true).await?;
+    let mut entries = ConversationPager::new(node, uid).collect_newest(CONVERSATIONS_MAX + 1).await?;
     if entries.len() > CONVERSATIONS_MAX {
         entries.pop();
         permits.count_truncated();

@@ -1,41 +1,28 @@
 //! Start of the readable history for a uid that is used again. After a user is erased, other users keep the messages
-//! that they wrote to this user. A new user with the same uid must not read them.
-//!
-//! For each channel log whose id contains the uid, a row stores the last sequence at the time of the erasure. A marker
-//! row for the uid shows that such rows exist. Users without a marker therefore need only one extra query when they
-//! list their conversations.
+//! that they wrote to this user. A new user with the same uid must not read them. The rows are described in
+//! [`wk_types::history_start`].
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_types::ChannelKey;
-use wk_types::channel::{Recipients, recipients};
+use wk_types::history_start::{MARKER_ROW_SUB, decode_seq, log_row_sub};
 
 use crate::conversations::lookup_all;
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::{Node, NodeError};
-
-/// Flag in the `sub` number of a log's row. The number also contains the channel type. No other row of this table has
-/// this flag.
-const LOG_ROW_FLAG: u32 = 1 << 31;
-/// `sub` number of the row which marks that the uid has rows for logs.
-const MARKER_ROW_SUB: u32 = 1 << 30;
 
 fn row_key(id: &str, sub: u32) -> pb::RowKey {
     pb::RowKey { table: pb::Table::System.into(), id: id.to_owned(), sub }
 }
 
 /// Key of the row which marks that the uid has rows for logs.
-pub(crate) fn marker_key(uid: &str) -> pb::RowKey {
+fn marker_key(uid: &str) -> pb::RowKey {
     row_key(uid, MARKER_ROW_SUB)
 }
 
 /// Key of the row for this uid and log. `None`: the id of the log does not contain the uid.
 fn log_key(uid: &str, log: &ChannelKey) -> Option<pb::RowKey> {
-    let index = match recipients(log.kind, &log.id) {
-        Recipients::Fixed(uids) => uids.iter().position(|embedded_uid| *embedded_uid == uid),
-        Recipients::Members(embedded_uid) => embedded_uid.filter(|embedded_uid| *embedded_uid == uid).map(|_| 0),
-    };
-    Some(row_key(&log.id, LOG_ROW_FLAG | (u32::try_from(index?).ok()? << 8) | u32::from(log.kind.0)))
+    log_row_sub(uid, log.kind, &log.id).map(|sub| row_key(&log.id, sub))
 }
 
 fn put_command(key: pb::RowKey, value: Vec<u8>) -> pb::Command {
@@ -57,14 +44,14 @@ fn row_query(key: pb::RowKey) -> pb::Query {
     pb::Query { of: Some(pb::query::Of::Row(key)) }
 }
 
-fn decode_seq(response: pb::Answer) -> u32 {
-    response.value.and_then(|value| value.try_into().ok()).map_or(0, u32::from_le_bytes)
+fn stored_seq(response: pb::Answer) -> u32 {
+    response.value.map_or(0, |value| decode_seq(&value))
 }
 
 /// Last sequence that belongs to an erased user with the same uid; 0: none.
 pub(crate) async fn hidden_seq(node: &dyn Node, uid: &str, log: &ChannelKey) -> Result<u32, NodeError> {
     let Some(key) = log_key(uid, log) else { return Ok(0) };
-    Ok(lookup_all(node, vec![row_query(key)]).await?.pop().map_or(0, decode_seq))
+    Ok(lookup_all(node, vec![row_query(key)]).await?.pop().map_or(0, stored_seq))
 }
 
 /// Like [`hidden_seq`], for several logs. The results are in the order of `logs`.
@@ -81,7 +68,7 @@ pub(crate) async fn hidden_seqs(node: &dyn Node, uid: &str, logs: &[&ChannelKey]
         let found = lookup_all(node, chunk.iter().map(|(_, key)| row_query(key.clone())).collect()).await?;
         for ((index, _), response) in chunk.iter().zip(found) {
             if let Some(seq) = seqs.get_mut(*index) {
-                *seq = decode_seq(response);
+                *seq = stored_seq(response);
             }
         }
     }

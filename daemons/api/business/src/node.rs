@@ -82,8 +82,11 @@ pub trait Node: Send + Sync + 'static {
         after: Option<cluster::ChannelRef>,
         limit: u32,
     ) -> Result<cluster::ConversationsReply, NodeError>;
-    /// Conversations of a user that have new messages.
-    async fn changed_conversations(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError>;
+    /// Compares the conversations of a user with their channels.
+    async fn sync_conversations(
+        &self,
+        request: cluster::ConversationSyncRequest,
+    ) -> Result<cluster::ConversationSyncReply, NodeError>;
     /// Heads of channels, each with its newest messages above a floor. If the response reaches its size limit, it has
     /// only the first channels, but at least one.
     async fn recent_messages(
@@ -199,8 +202,11 @@ impl Node for LiveNode {
         Ok(self.data.conversations(uid, after, limit).await?)
     }
 
-    async fn changed_conversations(&self, request: cluster::NewsRequest) -> Result<cluster::NewsReply, NodeError> {
-        Ok(self.data.news(request).await?)
+    async fn sync_conversations(
+        &self,
+        request: cluster::ConversationSyncRequest,
+    ) -> Result<cluster::ConversationSyncReply, NodeError> {
+        Ok(self.data.sync_conversations(request).await?)
     }
 
     async fn recent_messages(

@@ -12,18 +12,15 @@ use wk_types::channel::CMD_SUFFIX;
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::access::{is_receiver_of, to_unavailable};
-use crate::conversations::{
-    ConversationPager, READ_FAILED, ReadPermits, changed_conversations, head_query, read_recent, with_channel_key,
-};
+use crate::conversations::{READ_FAILED, ReadPermits, next_sync_batch, with_channel_key};
 use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
 use crate::error::{ApiError, internal_error};
 use crate::events::view::{fill_stream_state, stream_messages};
 use crate::history::channel_ref;
-use crate::limits::{COMMAND_LOG_CONCURRENCY, COMMAND_SYNC_CHANNELS_MAX, CONVERSATIONS_PAGE, SYNC_LIMIT_MAX};
+use crate::limits::{COMMAND_LOG_CONCURRENCY, COMMAND_SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
 use crate::node::{Node, NodeError};
 use crate::{history, memory_budget};
 
-const KIND_COMMANDS: i32 = pb::Kinds::Commands as i32;
 const MESSAGES_READ_FAILED: &str = "获取最近消息失败！";
 /// Default number of commands in a response.
 const LIMIT_DEFAULT: u64 = 200;
@@ -101,32 +98,18 @@ async fn propose(node: &dyn Node, uid: String, change: Change) -> Result<(), Nod
 
 /// Finds the command logs with messages above the user's position. Returns each log with this position.
 async fn pending_logs(node: &dyn Node, uid: &str) -> Result<Vec<(ChannelKey, u32)>, NodeError> {
-    let to_command_log = |(channel, row): (ChannelKey, pb::Conversation)| {
-        (ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands)
-    };
-    let (kinds, conversations_max) = (KIND_COMMANDS, CONVERSATIONS_PAGE);
-    if let Some(changed) = changed_conversations(
-        node,
-        pb::NewsRequest { uid: uid.to_owned(), kinds, conversations_max, ..Default::default() },
-    )
-    .await?
-    {
-        return Ok(changed
-            .into_iter()
-            .filter_map(|changed| with_channel_key(changed.conversation?))
-            .map(to_command_log)
-            .collect());
+    let kinds = pb::Kinds::Commands.into();
+    let mut query = pb::ConversationSyncRequest { uid: uid.to_owned(), kinds, ..Default::default() };
+    let mut logs = Vec::new();
+    loop {
+        let entries = next_sync_batch(node, &mut query).await?;
+        for (channel, row) in entries.into_iter().filter_map(|entry| with_channel_key(entry.conversation?)) {
+            logs.push((ChannelKey::new(format!("{}{CMD_SUFFIX}", channel.id), channel.kind), row.commands));
+        }
+        if query.after.is_none() {
+            return Ok(logs);
+        }
     }
-    let has_new_commands =
-        |((_, floor), recent): &((ChannelKey, u32), pb::Recent)| recent.head.is_some_and(|head| head.last > *floor);
-    let (mut pages, mut pending) = (ConversationPager::new(node, uid), Vec::new());
-    while let Some(rows) = pages.next_page().await? {
-        let logs: Vec<_> =
-            rows.into_iter().filter(|(_, row)| row.kinds & KIND_COMMANDS != 0).map(to_command_log).collect();
-        let heads = read_recent(node, &logs, |(channel, floor)| head_query("", channel, *floor), 0).await?;
-        pending.extend(logs.into_iter().zip(heads).filter(has_new_commands).map(|(to_command_log, _)| to_command_log));
-    }
-    Ok(pending)
 }
 
 /// Reads the oldest messages of these logs, at most `limit` in total. Also returns the last sequence that was read in

@@ -17,6 +17,7 @@ use wk_proto::cluster::v1::command::Change;
 use wk_proto::worker::v1 as worker;
 use wk_rpc::CallError;
 use wk_types::channel::CMD_SUFFIX;
+use wk_types::history_start::{decode_seq, log_row_sub};
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{Bucket, ChannelKey, ChannelType, MessageId, SYSTEM_UID};
 
@@ -47,7 +48,7 @@ pub struct FakeCluster {
     state: Mutex<State>,
     /// Number of channels, conversations or messages in one response. 0: all.
     page_size: usize,
-    /// The cluster daemon is of an earlier release, which rejects requests for conversations with new messages.
+    /// The cluster daemon is of an earlier release, which rejects `ConversationSyncRequest`.
     pub is_old_release: AtomicBool,
 }
 
@@ -109,6 +110,38 @@ fn list_key(key: Option<pb::ListKey>) -> (i32, Key) {
 }
 
 impl State {
+    /// Entry for a conversation of the requested kind that has visible messages. For a chat, it includes the messages.
+    fn sync_entry(&self, request: &pb::ConversationSyncRequest, key: &Key) -> Option<pb::SyncEntry> {
+        let (uid, kind) = (request.uid.clone(), ChannelType(u8::try_from(key.0).ok()?));
+        let mut row =
+            self.conversations.get(&(uid.clone(), key.clone())).filter(|row| row.kinds & request.kinds != 0)?.clone();
+        if request.kinds() == pb::Kinds::Commands {
+            let last_seq = u32::try_from(self.logs.get(&(key.0, format!("{}{CMD_SUFFIX}", key.1)))?.len()).ok()?;
+            let after_seq = Some(row.commands);
+            return Some(pb::SyncEntry { conversation: Some(row), last_seq, after_seq, ..pb::SyncEntry::default() });
+        }
+        let user_facing = Some(user_facing_id(&uid, &key.1, kind)).filter(|id| *id != SYSTEM_UID)?;
+        let erased = log_row_sub(&uid, kind, &key.1)
+            .and_then(|sub| self.table_rows.get(&(pb::Table::System.into(), key.1.clone(), sub)));
+        row.deleted = row.deleted.max(erased.map_or(0, |value| decode_seq(value)));
+        let filter = SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types);
+        let after_seq = filter.lower_bound(user_facing, kind, row.read).map(|seq| seq.max(row.deleted));
+        let counted = Some(row.read.max(row.deleted));
+        let head = self.head(&pb::HeadOf { channel: row.channel.clone(), uid, counted, ..pb::HeadOf::default() });
+        let recent = after_seq.map(|after_seq| {
+            let (count, records) = self.records(key, after_seq + 1..=u32::MAX, request.message_limit as usize, true);
+            pb::Recent { head: Some(head), count, records }
+        });
+        let (last_seq, last_ms) = (head.last, head.last_ms);
+        (last_seq > row.deleted).then_some(pb::SyncEntry {
+            conversation: Some(row),
+            last_seq,
+            last_ms,
+            after_seq,
+            recent,
+        })
+    }
+
     fn apply(&mut self, command: pb::Command) {
         match command.change {
             Some(Change::Conversation(change)) => self.change_conversation(change),
@@ -293,59 +326,42 @@ impl Node for FakeCluster {
         Ok(pb::ConversationsReply { more: all.len() > limit, conversations: all.into_iter().take(limit).collect() })
     }
 
-    async fn changed_conversations(&self, request: pb::NewsRequest) -> Result<pb::NewsReply, NodeError> {
-        let error =
-            |code: pb::Code| Err(CallError::from(pb::Error { code: code.into(), ..pb::Error::default() }).into());
+    async fn sync_conversations(
+        &self,
+        request: pb::ConversationSyncRequest,
+    ) -> Result<pb::ConversationSyncReply, NodeError> {
+        if self.is_old_release.load(Ordering::Relaxed) {
+            return Err(CallError::from(pb::Error { code: pb::Code::Rejected.into(), ..pb::Error::default() }).into());
+        }
         let state = self.state.lock();
-        if self.is_old_release.load(Ordering::Relaxed)
-            || request.unless.clone().is_some_and(|key| state.table_rows.contains_key(&row_key(key)))
-        {
-            return error(pb::Code::Rejected);
+        let after = request.after.clone().map(|after| ref_key(Some(after)));
+        let mut keys: Vec<Key> = request.channels.iter().map(|channel| ref_key(Some(channel.clone()))).collect();
+        let mut next = None;
+        if keys.is_empty() {
+            let of_user = state.conversations.keys().filter(|(uid, _)| *uid == request.uid).map(|(_, key)| key);
+            keys = of_user.filter(|key| after.as_ref().is_none_or(|after| *key > after)).cloned().collect();
+            if self.page_size > 0 && keys.len() > self.page_size {
+                keys.truncate(self.page_size);
+                next = keys.last().map(|(kind, id)| pb::ChannelRef { id: id.clone(), r#type: *kind });
+            }
         }
+        let is_changed = |entry: &pb::SyncEntry| entry.after_seq.is_some_and(|seq| entry.last_seq > seq);
+        let mut entries: Vec<_> = keys.iter().filter_map(|key| state.sync_entry(&request, key)).collect();
         let is_chat = request.kinds() == pb::Kinds::Chat;
-        let external_id =
-            |key: &Key| user_facing_id(&request.uid, &key.1, ChannelType(u8::try_from(key.0).unwrap())).to_owned();
-        let is_selected = |((uid, key), row): &(&(String, Key), &pb::Conversation)| {
-            *uid == request.uid && row.kinds & request.kinds != 0 && !(is_chat && external_id(key) == SYSTEM_UID)
-        };
-        let rows: Vec<_> = state.conversations.iter().filter(is_selected).collect();
-        if rows.len() > request.conversations_max as usize {
-            return error(pb::Code::TooLarge);
-        }
-        let (filter, mut changed) = (SyncFilter::new(&request.known, request.unread, &request.excluded), Vec::new());
-        for ((_, key), row) in rows {
-            let conversation = Some(row.clone());
-            if !is_chat {
-                let log = state.logs.get(&(key.0, format!("{}{CMD_SUFFIX}", key.1)));
-                changed.extend(
-                    log.filter(|log| log.len() > row.commands as usize)
-                        .map(|_| pb::News { conversation, recent: None }),
-                );
-                continue;
+        let fits_page = keys.len() <= request.page_size as usize || !entries.iter().any(is_changed);
+        if !is_chat || !request.channels.is_empty() || after.is_none() && next.is_none() && fits_page {
+            entries.retain(is_changed);
+            if is_chat && request.channels.is_empty() {
+                entries.sort_by_key(|entry| std::cmp::Reverse(entry.last_ms));
             }
-            let Some(bound) =
-                filter.lower_bound(&external_id(key), ChannelType(u8::try_from(key.0).unwrap()), row.read)
-            else {
-                continue;
-            };
-            let uid = request.uid.clone();
-            let floor = bound.max(row.deleted);
-            let counted = Some(row.read.max(row.deleted));
-            let head = Some(state.head(&pb::HeadOf {
-                channel: row.channel.clone(),
-                uid,
-                floor,
-                counted,
-                ..pb::HeadOf::default()
-            }));
-            let (count, records) = state.records(key, floor + 1..=u32::MAX, request.limit as usize, true);
-            let recent = Some(pb::Recent { head, count, records })
-                .filter(|_| self.page_size == 0 || changed.len() < self.page_size);
-            if count > 0 {
-                changed.push(pb::News { conversation, recent });
-            }
+        } else {
+            entries.iter_mut().for_each(|entry| entry.recent = None);
         }
-        Ok(pb::NewsReply { news: changed })
+        if self.page_size > 0 {
+            // The reply is full.
+            entries.iter_mut().skip(self.page_size - 1).for_each(|entry| entry.recent = None);
+        }
+        Ok(pb::ConversationSyncReply { entries, next })
     }
 
     async fn recent_messages(&self, channels: Vec<pb::HeadOf>, limit: u32) -> Result<Vec<pb::Recent>, NodeError> {

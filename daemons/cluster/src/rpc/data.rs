@@ -41,8 +41,9 @@ use crate::node::Shards;
 use crate::read_counts::ReadPool;
 use crate::response::{NodeStatus, PendingResponse, StreamItem};
 use crate::retention::{Remover, channel_usage};
+use crate::shard::conversation_sync::sync_conversations;
 use crate::shard::read_receipts::ReadPositionCache;
-use crate::shard::{conversation_sync, read as metadata, stream_events};
+use crate::shard::{read as metadata, stream_events};
 
 /// Parts of the node that requests need.
 #[derive(Debug)]
@@ -180,7 +181,7 @@ impl Dispatcher {
                     }),
                 }
             }
-            Op::News(request) => self.sync_conversations(responder, request, is_queued),
+            Op::ConversationSync(request) => self.sync_conversations(responder, request, is_queued),
             Op::Scan(request) => self.read(&self.read_pool, responder, move |db| {
                 metadata::scan_members(db, &request).map(ReplyResult::Scan)
             }),
@@ -235,24 +236,17 @@ impl Dispatcher {
 
     /// Finds conversations with new messages. Answers at once if the rows are in memory and the request has not queued
     /// up.
-    fn sync_conversations(&self, responder: PendingResponse, request: pb::NewsRequest, is_queued: bool) {
-        match (!is_queued).then(|| {
-            conversation_sync::changed_conversations(
-                &self.shards.db().memory_only(),
-                &self.last_seq_cache,
-                &request,
-                INLINE_ROWS_MAX,
-            )
-        }) {
-            Some(Ok(reply)) => responder.respond(ReplyResult::News(reply)),
-            _ => {
-                let last_seq_cache = Arc::clone(&self.last_seq_cache);
-                self.read(&self.slow_read_pool, responder, move |db| {
-                    conversation_sync::changed_conversations(db, &last_seq_cache, &request, u32::MAX)
-                        .map(ReplyResult::News)
-                });
-            }
+    fn sync_conversations(&self, responder: PendingResponse, request: pb::ConversationSyncRequest, is_queued: bool) {
+        if !is_queued
+            && let Ok(reply) =
+                sync_conversations(&self.shards.db().memory_only(), &self.last_seq_cache, &request, INLINE_ROWS_MAX)
+        {
+            return responder.respond(ReplyResult::ConversationSync(reply));
         }
+        let last_seq_cache = Arc::clone(&self.last_seq_cache);
+        self.read(&self.slow_read_pool, responder, move |db| {
+            sync_conversations(db, &last_seq_cache, &request, u32::MAX).map(ReplyResult::ConversationSync)
+        });
     }
 
     /// Runs a search, unless the request has waited for too long.
@@ -465,7 +459,7 @@ fn request_kind_index(op: &Op) -> usize {
         Op::Edit(_) => 24,
         Op::Edited(_) => 25,
         Op::Readers(_) => 26,
-        Op::News(_) => 27,
+        Op::ConversationSync(_) => 27,
         Op::Current(_) => 28,
     };
     debug_assert!(index < REQUEST_KINDS.len(), "every kind has a series");

@@ -1,157 +1,251 @@
-//! Finds the conversations of a user that have new messages or commands (`docs/protocol/semantics.md` §7.2). The
-//! conversations are compared with their channels in this daemon, so if nothing has changed, the response is only a few
-//! bytes.
+//! Compares the conversations of a user with their channels (`docs/protocol/semantics.md` §7.2). If nothing has
+//! changed, the response is only a few bytes.
+
+use std::cmp::Reverse;
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Kinds;
 use wk_store::keys::{chan, chan_decode, prefix_end};
 use wk_store::{Cf, DataDb, Direction, StoreError};
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::channel::{CMD_SUFFIX, base_id};
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
-use wk_types::{ChannelType, SYSTEM_UID};
+use wk_types::{ChannelType, SYSTEM_UID, history_start};
 
 use super::conversation::ConversationRow;
 use super::keys;
-use super::read::{decode_channel, row};
+use super::read::{self, decode_channel, key_after};
 use crate::channel::channel_heads::{READ_BATCH_ROWS, recent_for_channel};
 use crate::channel::last_seq_cache::LastSeqCache;
-use crate::channel::rows::{ChannelRow, seq_u32};
+use crate::channel::rows::{ChannelRow, len_u32, seq_u32};
 use crate::error::Refusal;
 use crate::limits::{RESPONSE_BYTES_MAX, ROWS_MAX};
-
-/// Conversation that may have changed.
-struct Candidate {
-    /// Key of the row of the channel, or of its command log.
-    channel_key: Vec<u8>,
-    row: ConversationRow,
-    /// Messages after this sequence number are new.
-    after_seq: u32,
-}
 
 /// Reading this many conversations costs as much as reading the row of one channel.
 const CONVERSATIONS_PER_ROW: u32 = 4;
 
-/// Changed conversations, in key order. `rows_max`: maximum number of channels, and of messages, that are read.
-///
-/// # Errors
-/// [`Refusal`]: the user has too many conversations or messages, the row in `unless` exists, or a read has failed.
-pub fn changed_conversations(
-    db: &DataDb,
-    last_seq_cache: &LastSeqCache,
-    request: &pb::NewsRequest,
-    rows_max: u32,
-) -> Result<pb::NewsReply, Refusal> {
-    if request.conversations_max > ROWS_MAX || request.limit > ROWS_MAX {
-        return Err(Refusal::rejected("number of conversations or messages is out of range"));
-    }
-    if request.limit > rows_max {
-        return Err(Refusal::too_large("too many messages"));
-    }
-    let (candidates, has_too_many) = find_candidates(db, last_seq_cache, request, rows_max)?;
-    if let Some(key) = &request.unless
-        && row(db, key)?.is_some()
-    {
-        return Err(Refusal::rejected("the row in `unless` exists"));
-    }
-    let mut query = pb::HeadOf { uid: request.uid.clone(), ..pb::HeadOf::default() };
-    // For commands, the reply has no messages: the caller reads them from the command logs, the oldest first.
-    let mut reply = pb::NewsReply::default();
-    let mut bytes = 0;
-    let mut is_full = request.kinds() == Kinds::Commands;
-    let mut message_count = 0;
-    for chunk in candidates.chunks(READ_BATCH_ROWS) {
-        let keys: Vec<&[u8]> = chunk.iter().map(|candidate| &candidate.channel_key[..]).collect();
-        let versions: Vec<u32> = keys.iter().map(|key| db.channel_version(key)).collect();
-        for ((Candidate { channel_key, row, after_seq }, version), value) in
-            chunk.iter().zip(versions).zip(db.multi_get(Cf::Chan, &keys)?)
-        {
-            let channel = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
-            last_seq_cache.put(channel_key, version, seq_u32(channel.last_seq));
-            if channel.last_seq <= u64::from(*after_seq) {
-                continue;
-            }
-            if has_too_many {
-                return Err(Refusal::too_large("too many conversations"));
-            }
-            let malformed = || StoreError::Malformed { what: "channel key" };
-            let (bucket, kind, id) = chan_decode(channel_key).ok_or_else(malformed)?;
-            let mut recent = None;
-            if !is_full {
-                (query.floor, query.counted) = (*after_seq, Some(row.read_seq.max(row.deleted_seq)));
-                let head = recent_for_channel(db, &query, Some((bucket, channel)), request.limit)?;
-                if head.count == 0 {
-                    continue;
-                }
-                message_count += head.count;
-                if message_count > rows_max {
-                    return Err(Refusal::too_large("too many messages"));
-                }
-                bytes += head.records.len();
-                is_full = bytes > RESPONSE_BYTES_MAX;
-                recent = Some(head).filter(|_| !is_full);
-            }
-            let id = std::str::from_utf8(id).map_err(|_| malformed())?;
-            let id = if request.kinds() == Kinds::Commands { base_id(id) } else { id }.to_owned();
-            let conversation = Some(row.to_proto(pb::ChannelRef { id, r#type: kind.into() }));
-            reply.news.push(pb::News { conversation, recent });
-        }
-    }
-    Ok(reply)
+/// The conversations that a reply lists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// Those with messages that the client lacks.
+    Changed,
+    /// All that have visible messages. The caller needs them to sort a list of several pages.
+    Visible,
 }
 
-/// Conversations that may have changed. Also returns whether the user has more conversations than requested, which only
-/// matters if one of them has changed.
-fn find_candidates(
+/// Conversation that may belong to the selection.
+struct Candidate {
+    /// Key of the row of the channel, or of its command log.
+    channel_key: Vec<u8>,
+    row: ConversationRow,
+    /// The client lacks the messages after this sequence. `None`: the type of the channel is excluded.
+    after_seq: Option<u32>,
+    /// The conversation is selected if its channel has a message after this sequence.
+    threshold_seq: u32,
+}
+
+#[derive(Default)]
+struct Batch {
+    candidates: Vec<Candidate>,
+    /// Number of conversations of the requested kind, including those that are not candidates.
+    conversation_count: u32,
+    /// Last conversation that was read, if more follow.
+    next: Option<pb::ChannelRef>,
+}
+
+/// One request, with the data that all its steps need.
+struct Query<'a> {
+    db: &'a DataDb,
+    last_seq_cache: &'a LastSeqCache,
+    request: &'a pb::ConversationSyncRequest,
+    filter: SyncFilter<'a>,
+    /// The uid belonged to an erased user, whose messages are hidden.
+    is_reused_uid: bool,
+    rows_max: u32,
+}
+
+/// Handles a `ConversationSyncRequest`. `rows_max`: maximum number of channels, and of messages, that are read.
+///
+/// # Errors
+/// [`Refusal`]: the request is invalid, it needs more than `rows_max`, or a read has failed.
+pub fn sync_conversations(
     db: &DataDb,
     last_seq_cache: &LastSeqCache,
-    request: &pb::NewsRequest,
+    request: &pb::ConversationSyncRequest,
     rows_max: u32,
-) -> Result<(Vec<Candidate>, bool), Refusal> {
-    let prefix = keys::conversations_prefix(&request.uid)?;
-    let filter = SyncFilter::new(&request.known, request.unread, &request.excluded);
-    let conversations_max = rows_max.saturating_mul(CONVERSATIONS_PER_ROW).min(ROWS_MAX);
-    let mut candidates = Vec::new();
-    let mut row_count = 0;
-    let mut matching_count = 0;
-    let mut outcome = Ok(());
-    let mut consider = |log_id: &str, kind, row, after_seq| {
-        let log_id = chan(keys::bucket(log_id), kind, log_id.as_bytes());
-        if last_seq_cache.get(db, &log_id).is_none_or(|last| last > after_seq) {
-            candidates.push(Candidate { channel_key: log_id, row, after_seq });
-        }
-    };
-    db.scan(Cf::Meta, &prefix, &prefix_end(&prefix), Direction::Forward, |key, value| {
-        let decode = || {
-            Ok::<_, StoreError>((
-                decode_channel(key.get(prefix.len()..).unwrap_or_default())?,
-                ConversationRow::decode(value)?,
-            ))
-        };
-        let ((kind, id), row) = match decode() {
-            Ok(decode) => decode,
-            Err(error) => {
-                outcome = Err(error);
-                return false;
-            }
-        };
-        row_count += 1;
-        let user_facing = user_facing_id(&request.uid, id, ChannelType(kind));
-        if request.kinds() == Kinds::Commands {
-            if row.has_commands() {
-                matching_count += 1;
-                consider(&[id, CMD_SUFFIX].concat(), kind, row, row.command_seq);
-            }
-        } else if row.is_chat() && user_facing != SYSTEM_UID {
-            matching_count += 1;
-            if let Some(after_seq) = filter.lower_bound(user_facing, ChannelType(kind), row.read_seq) {
-                consider(id, kind, row, after_seq.max(row.deleted_seq));
-            }
-        }
-        row_count <= conversations_max
-    })?;
-    outcome?;
-    if row_count > conversations_max || candidates.len() > usize::try_from(rows_max).unwrap_or(usize::MAX) {
-        return Err(Refusal::too_large("too many conversations"));
+) -> Result<pb::ConversationSyncReply, Refusal> {
+    let largest_count = request.message_limit.max(len_u32(request.channels.len()));
+    if largest_count > ROWS_MAX {
+        return Err(Refusal::rejected("number of channels or messages is out of range"));
     }
-    Ok((candidates, matching_count > request.conversations_max))
+    if largest_count > rows_max {
+        return Err(Refusal::too_large("too many channels or messages"));
+    }
+    let is_chat = request.kinds() != Kinds::Commands;
+    let query = Query {
+        db,
+        last_seq_cache,
+        request,
+        filter: SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types),
+        is_reused_uid: is_chat && system_row(db, &request.uid, history_start::MARKER_ROW_SUB)?.is_some(),
+        rows_max,
+    };
+    if !is_chat || request.after.is_none() {
+        let batch = query.find_candidates(Selection::Changed)?;
+        let mut changed = query.read_channels(batch.candidates)?;
+        if !is_chat {
+            return query.build_reply(changed, false, batch.next);
+        }
+        if !request.channels.is_empty() {
+            return query.build_reply(changed, true, None);
+        }
+        if batch.next.is_none() && (changed.is_empty() || batch.conversation_count <= request.page_size) {
+            // If the reply gets too large, the newest conversations have their messages.
+            changed.sort_by_key(|(_, channel)| Reverse(channel.last_time_ms));
+            return query.build_reply(changed, true, None);
+        }
+    }
+    let batch = query.find_candidates(Selection::Visible)?;
+    query.build_reply(query.read_channels(batch.candidates)?, false, batch.next)
+}
+
+impl Query<'_> {
+    /// Reads conversations, and leaves out those that the cache of last sequences excludes from the selection.
+    fn find_candidates(&self, selection: Selection) -> Result<Batch, Refusal> {
+        let mut batch = Batch::default();
+        if self.request.channels.is_empty() {
+            self.scan_conversations(selection, &mut batch)?;
+        }
+        for channel in &self.request.channels {
+            if let Some(value) = self.db.get(Cf::Meta, keys::conversation(&self.request.uid, channel)?)?
+                && let Ok(kind) = u8::try_from(channel.r#type)
+            {
+                self.add_candidate(&mut batch, selection, kind, &channel.id, ConversationRow::decode(&value)?)?;
+            }
+        }
+        if len_u32(batch.candidates.len()) > self.rows_max {
+            return Err(Refusal::too_large("too many conversations"));
+        }
+        Ok(batch)
+    }
+
+    /// Reads up to [`ROWS_MAX`] conversations in key order.
+    fn scan_conversations(&self, selection: Selection, batch: &mut Batch) -> Result<(), Refusal> {
+        let prefix = keys::conversations_prefix(&self.request.uid)?;
+        let from = self.request.after.as_ref().map(|after| keys::conversation(&self.request.uid, after).map(key_after));
+        let from = from.transpose()?;
+        let mut row_count = 0;
+        let mut visit = |key: &[u8], value: &[u8]| {
+            let (kind, id) = decode_channel(key.get(prefix.len()..).unwrap_or_default())?;
+            self.add_candidate(batch, selection, kind, id, ConversationRow::decode(value)?)?;
+            row_count += 1;
+            if row_count > self.rows_max.saturating_mul(CONVERSATIONS_PER_ROW) {
+                return Err(Refusal::too_large("too many conversations"));
+            }
+            batch.next = (row_count == ROWS_MAX).then(|| pb::ChannelRef { id: id.to_owned(), r#type: kind.into() });
+            Ok(batch.next.is_none())
+        };
+        let mut outcome = Ok(true);
+        let from = from.as_ref().unwrap_or(&prefix);
+        self.db.scan(Cf::Meta, from, &prefix_end(&prefix), Direction::Forward, |key, value| {
+            outcome = visit(key, value);
+            matches!(outcome, Ok(true))
+        })?;
+        outcome.map(drop)
+    }
+
+    fn add_candidate(
+        &self,
+        batch: &mut Batch,
+        selection: Selection,
+        kind: u8,
+        id: &str,
+        mut row: ConversationRow,
+    ) -> Result<(), Refusal> {
+        let user_facing = user_facing_id(&self.request.uid, id, ChannelType(kind));
+        let command_log_id;
+        let (log_id, after_seq) = match self.request.kinds() {
+            Kinds::Commands if row.has_commands() => {
+                command_log_id = [id, CMD_SUFFIX].concat();
+                (command_log_id.as_str(), Some(row.command_seq))
+            }
+            Kinds::Chat if row.is_chat() && user_facing != SYSTEM_UID => {
+                row.deleted_seq = row.deleted_seq.max(self.erased_seq(ChannelType(kind), id)?);
+                let lower_bound = self.filter.lower_bound(user_facing, ChannelType(kind), row.read_seq);
+                (id, lower_bound.map(|seq| seq.max(row.deleted_seq)))
+            }
+            _ => return Ok(()),
+        };
+        batch.conversation_count += 1;
+        let threshold_seq = if selection == Selection::Changed { after_seq } else { Some(row.deleted_seq) };
+        let Some(threshold_seq) = threshold_seq else { return Ok(()) };
+        let channel_key = chan(keys::bucket(log_id), kind, log_id.as_bytes());
+        if self.last_seq_cache.get(self.db, &channel_key).is_none_or(|last_seq| last_seq > threshold_seq) {
+            batch.candidates.push(Candidate { channel_key, row, after_seq, threshold_seq });
+        }
+        Ok(())
+    }
+
+    /// Last sequence of a channel that belongs to an erased user with the same uid. 0: none.
+    fn erased_seq(&self, kind: ChannelType, id: &str) -> Result<u32, Refusal> {
+        let sub = if self.is_reused_uid { history_start::log_row_sub(&self.request.uid, kind, id) } else { None };
+        let Some(sub) = sub else { return Ok(0) };
+        let Some(value) = system_row(self.db, id, sub)? else { return Ok(0) };
+        Ok(history_start::decode_seq(&value).ok_or_report(Damaged::Row, "start of a history").unwrap_or(0))
+    }
+
+    /// Reads the channels of the candidates, and returns those that belong to the selection.
+    fn read_channels(&self, candidates: Vec<Candidate>) -> Result<Vec<(Candidate, ChannelRow)>, Refusal> {
+        let mut channels = Vec::with_capacity(candidates.len());
+        for chunk in candidates.chunks(READ_BATCH_ROWS) {
+            let keys: Vec<&[u8]> = chunk.iter().map(|candidate| &candidate.channel_key[..]).collect();
+            let versions: Vec<u32> = keys.iter().map(|key| self.db.channel_version(key)).collect();
+            for ((key, version), value) in keys.iter().zip(versions).zip(self.db.multi_get(Cf::Chan, &keys)?) {
+                let channel = value.map(|value| ChannelRow::decode(&value)).transpose()?.unwrap_or_default();
+                self.last_seq_cache.put(key, version, seq_u32(channel.last_seq));
+                channels.push(channel);
+            }
+        }
+        let is_selected = |(candidate, channel): &(Candidate, ChannelRow)| {
+            channel.last_seq > u64::from(candidate.threshold_seq) && channel.last_seq >= channel.first_seq
+        };
+        Ok(candidates.into_iter().zip(channels).filter(is_selected).collect())
+    }
+
+    fn build_reply(
+        &self,
+        selected: Vec<(Candidate, ChannelRow)>,
+        mut with_messages: bool,
+        next: Option<pb::ChannelRef>,
+    ) -> Result<pb::ConversationSyncReply, Refusal> {
+        let mut entries = Vec::with_capacity(selected.len());
+        let mut head_query = pb::HeadOf { uid: self.request.uid.clone(), ..pb::HeadOf::default() };
+        let (mut bytes, mut message_count) = (0, 0);
+        for (Candidate { channel_key, row, after_seq, threshold_seq }, channel) in selected {
+            let malformed = || StoreError::Malformed { what: "channel key" };
+            let (bucket, kind, id) = chan_decode(&channel_key).ok_or_else(malformed)?;
+            let id = base_id(std::str::from_utf8(id).map_err(|_| malformed())?).to_owned();
+            let (last_seq, last_ms) = (seq_u32(channel.last_seq), channel.last_time_ms);
+            let mut recent = None;
+            if with_messages {
+                (head_query.floor, head_query.counted) = (threshold_seq, Some(row.read_seq.max(row.deleted_seq)));
+                let newest =
+                    recent_for_channel(self.db, &head_query, Some((bucket, channel)), self.request.message_limit)?;
+                message_count += newest.count;
+                if message_count > self.rows_max {
+                    return Err(Refusal::too_large("too many messages"));
+                }
+                bytes += newest.records.len();
+                with_messages = bytes <= RESPONSE_BYTES_MAX;
+                recent = with_messages.then_some(newest);
+            }
+            let conversation = Some(row.to_proto(pb::ChannelRef { id, r#type: kind.into() }));
+            entries.push(pb::SyncEntry { conversation, last_seq, last_ms, after_seq, recent });
+        }
+        Ok(pb::ConversationSyncReply { entries, next })
+    }
+}
+
+fn system_row(db: &DataDb, id: &str, sub: u32) -> Result<Option<bytes::Bytes>, Refusal> {
+    read::row(db, &pb::RowKey { table: pb::Table::System.into(), id: id.to_owned(), sub })
 }

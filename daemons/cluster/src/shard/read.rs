@@ -151,7 +151,7 @@ fn check_limit(limit: u32) -> Result<usize, Refusal> {
 }
 
 /// The next possible key after `key`.
-fn key_after(mut key: Vec<u8>) -> Vec<u8> {
+pub(super) fn key_after(mut key: Vec<u8>) -> Vec<u8> {
     key.push(0);
     key
 }

@@ -4,10 +4,10 @@
 mod backend_outage;
 mod backup_restore;
 mod browse;
-mod changed_conversations;
 mod client;
 mod clock;
 mod clustering;
+mod conversation_sync;
 mod conversations;
 mod crash;
 mod determinism;

@@ -12,6 +12,7 @@ pub mod demo;
 pub mod exit;
 pub mod features;
 pub mod hash;
+pub mod history_start;
 pub mod ids;
 pub mod instance;
 pub mod limits;

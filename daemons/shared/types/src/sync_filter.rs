@@ -1,5 +1,4 @@
-//! Filters of a request that syncs a user's conversations (`docs/protocol/semantics.md` §7.2). Usually the cluster
-//! daemon applies them, and for some requests the api daemon does.
+//! Filters of a request that syncs a user's conversations (`docs/protocol/semantics.md` §7.2).
 
 use std::collections::HashMap;
 

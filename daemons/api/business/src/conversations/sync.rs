@@ -1,24 +1,25 @@
 //! Reads of conversations with their newest messages (`docs/protocol/semantics.md` §7.2).
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::ops::Range;
 
 use wk_proto::cluster::v1 as pb;
-use wk_types::sync_filter::{SyncFilter, user_facing_id};
-use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
+use wk_types::sync_filter::user_facing_id;
+use wk_types::{ChannelKey, ChannelType};
 
 use super::{
-    CHANNEL_EMPTY, ConversationEntry, ConversationPager, READ_FAILED, ReadPermits, ReadPosition, UID_EMPTY,
-    changed_conversations, check_uid, conversation_query, head_query, is_chat, limit_for_size, load_entries,
-    lookup_all, read_recent, resolve_channel, with_channel_key,
+    CHANNEL_EMPTY, ConversationEntry, READ_FAILED, ReadPermits, ReadPosition, UID_EMPTY, check_uid, head_query,
+    limit_for_size, next_sync_batch, read_recent, read_remaining_recent, read_rows, resolve_channel, to_channel_key,
+    with_channel_key,
 };
 use crate::dto::{Conversation, ConversationSync, ConversationsOfChannels, RecentMessages, RecentOfChannels};
 use crate::error::{ApiError, internal_error};
 use crate::events::view::{fill_stream_state, stream_messages};
-use crate::history::{self, decode_page, set_channel_id};
-use crate::limits::{CONVERSATIONS_PAGE, QUERIES_PER_LOOKUP, SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
+use crate::history::{self, channel_ref, decode_page, set_channel_id};
+use crate::history_start;
+use crate::limits::{SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
 use crate::node::{Node, NodeError};
-use crate::{history_start, memory_budget};
 
 const MESSAGES_READ_FAILED: &str = "获取最近消息失败！";
 const ROWS_READ_FAILED: &str = "获取会话失败！";
@@ -80,15 +81,9 @@ async fn sync_pages(
     check_uid(uid, UID_EMPTY)?;
     let Some(limit) = message_limit(request.msg_count) else { return Ok(Vec::new()) };
     let _permit = permits.acquire(uid).await;
-    let found = match select_page(node, permits, conversations_max, (&request, filter_first), limit)
-        .await
-        .map_err(|err| internal_error(READ_FAILED, &err))?
-    {
-        Selection::Unsorted(changed) => complete_and_sort(node, &request, changed, limit).await,
-        Selection::Sorted(entries) => read_messages(node, &request, entries, limit).await,
-    };
-    let conversations =
-        found.and_then(|found| found.into_iter().map(|(entry, recent)| to_conversation(uid, entry, &recent)).collect());
+    let entries = select_page(node, permits, conversations_max, &request, filter_first, limit).await;
+    let entries = entries.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let conversations = read_messages(node, uid, entries, limit).await;
     let mut conversations: Vec<_> = conversations.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     conversations.retain(|(_, conversation)| !conversation.recents.is_empty());
     if request.login_uid == request.uid {
@@ -99,89 +94,10 @@ async fn sync_pages(
     with_stream_state(node, conversations).await
 }
 
-/// Reads the heads and messages that are still missing in `changed`, and then sorts all conversations.
-async fn complete_and_sort(
-    node: &dyn Node,
-    request: &ConversationSync,
-    changed: Vec<pb::News>,
-    limit: u32,
-) -> Result<Vec<(ConversationEntry, pb::Recent)>, NodeError> {
-    let (mut found, mut incomplete) = (Vec::with_capacity(changed.len()), Vec::new());
-    for pb::News { conversation, recent } in changed {
-        let Some((channel, row)) = conversation.and_then(with_channel_key) else { continue };
-        let entry = ConversationEntry { channel, row, head: pb::Head::default() };
-        match recent {
-            Some(recent) => found.push((entry, recent)),
-            None => incomplete.push(entry),
-        }
-    }
-    found.extend(read_messages(node, request, incomplete, limit).await?);
-    let mut found: Vec<_> = found
-        .into_iter()
-        .map(|(entry, recent)| (ConversationEntry { head: recent.head.unwrap_or_default(), ..entry }, recent))
-        .collect();
-    found.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.time_ms()));
-    if found.iter().map(|(_, recent)| recent.records.len()).sum::<usize>() < memory_budget::response_bytes_max() {
-        return Ok(found);
-    }
-    // The response reached its size limit. Read again in sorted order, so that the newest conversations get their
-    // messages first.
-    read_messages(node, request, found.into_iter().map(|(entry, _)| entry).collect(), limit).await
-}
-
-/// Reads the wanted messages of these conversations, in the same order.
-async fn read_messages(
-    node: &dyn Node,
-    request: &ConversationSync,
-    entries: Vec<ConversationEntry>,
-    limit: u32,
-) -> Result<Vec<(ConversationEntry, pb::Recent)>, NodeError> {
-    if entries.is_empty() {
-        return Ok(Vec::new());
-    }
-    let uid = request.uid.as_str();
-    let filter = SyncFilter::new(&request.last_msg_seqs, wants_unread(request), &request.exclude_channel_types.0);
-    let bound = |entry: ConversationEntry| {
-        let ChannelKey { id, kind } = &entry.channel;
-        Some((filter.lower_bound(user_facing_id(uid, id, *kind), *kind, entry.row.read)?.max(entry.row.deleted), entry))
-    };
-    let entries: Vec<(u32, ConversationEntry)> = entries.into_iter().filter_map(bound).collect();
-    let recents = read_recent(
-        node,
-        &entries,
-        |(bound, entry)| messages_query(uid, &entry.channel, entry.position(), *bound),
-        limit,
-    )
-    .await?;
-    Ok(entries.into_iter().map(|(_, entry)| entry).zip(recents).collect())
-}
-
 /// Number of messages for each channel. `None`: no messages are wanted.
 fn message_limit(count: i64) -> Option<u32> {
     let count = u64::try_from(count).ok().filter(|count| *count > 0)?;
     Some(u32::try_from(count.min(SYNC_LIMIT_MAX)).unwrap_or(u32::MAX))
-}
-
-/// Conversations for a response.
-enum Selection {
-    /// All conversations of the user, in any order, or only those with new messages. All fit in the response, so they
-    /// need not be sorted first.
-    Unsorted(Vec<pb::News>),
-    /// Selected conversations, in the order of the response.
-    Sorted(Vec<ConversationEntry>),
-}
-
-fn changes_request(request: &ConversationSync, conversations_max: usize, limit: u32) -> pb::NewsRequest {
-    pb::NewsRequest {
-        uid: request.uid.clone(),
-        kinds: pb::Kinds::Chat.into(),
-        conversations_max: u32::try_from(conversations_max).unwrap_or(u32::MAX).min(CONVERSATIONS_PAGE),
-        limit,
-        unless: Some(history_start::marker_key(&request.uid)),
-        known: request.last_msg_seqs.clone(),
-        unread: wants_unread(request),
-        excluded: request.exclude_channel_types.0.clone(),
-    }
 }
 
 /// Selects the conversations of a page. The first page fixes the order for the later pages. Later pages leave out
@@ -190,80 +106,89 @@ async fn select_page(
     node: &dyn Node,
     permits: &ReadPermits,
     conversations_max: usize,
-    (request, filter_first): (&ConversationSync, bool),
-    limit: u32,
-) -> Result<Selection, NodeError> {
-    let (uid, unread_only, excluded) = (request.uid.as_str(), wants_unread(request), &request.exclude_channel_types.0);
-    // Devices of one user may read lists with different filters and page sizes at the same time.
-    let cache_key = format!(
-        "{} {:?} {uid}",
-        request.page_size,
-        filter_first.then(|| (unread_only, excluded.iter().collect::<BTreeSet<_>>()))
-    );
-    // All conversations may fit on the first page.
-    let max_count =
-        if request.page == 1 { page_range(conversations_max, 1, request.page_size).end } else { conversations_max };
-    if request.page <= 1
-        && let Some(changed) = changed_conversations(node, changes_request(request, max_count, limit)).await?
-    {
-        // Later pages are empty. If none has changed, the user may have more conversations than this, and another
-        // device may be reading their pages.
-        if request.page == 1 && (!changed.is_empty() || permits.cached_order(&cache_key).is_none()) {
-            permits.cache_order(&cache_key, Vec::new());
-        }
-        return Ok(Selection::Unsorted(changed));
-    }
-    if request.page > 1
-        && let Some(order) = permits.cached_order(&cache_key)
-    {
-        let channels = order.get(page_range(order.len(), request.page, request.page_size)).unwrap_or_default();
-        let found = read_rows(node, uid, channels).await?;
-        let mut found: Vec<_> =
-            found.into_iter().filter_map(|(channel, row)| Some((channel, row.filter(is_chat)?))).collect();
-        history_start::apply(node, uid, &mut found).await?;
-        return load_entries(node, uid, found).await.map(Selection::Sorted);
-    }
-    let is_listed = |channel: &ChannelKey| user_facing_id(uid, &channel.id, channel.kind) != SYSTEM_UID;
-    let mut pages = ConversationPager::new(node, uid);
-    let mut rows = pages.next_page().await?.unwrap_or_default();
-    rows.retain(|(channel, row)| is_chat(row) && is_listed(channel));
-    if request.page <= 0 && !pages.has_more && rows.len() <= conversations_max {
-        let changed = |(_, row)| pb::News { conversation: Some(row), recent: None };
-        return Ok(Selection::Unsorted(rows.into_iter().map(changed).collect()));
-    }
-    // Conversations without visible messages do not count towards the size of a page.
-    let is_visible = |entry: &ConversationEntry| {
-        is_listed(&entry.channel) && entry.head.last > entry.position().hidden_seq(&entry.head)
+    request: &ConversationSync,
+    filter_first: bool,
+    message_limit: u32,
+) -> Result<Vec<pb::SyncEntry>, NodeError> {
+    let (only_unread, excluded_types) = (wants_unread(request), &request.exclude_channel_types.0);
+    let page = |count| page_range(count, request.page, request.page_size);
+    let mut query = pb::ConversationSyncRequest {
+        uid: request.uid.clone(),
+        kinds: pb::Kinds::Chat.into(),
+        // A later page always needs the order of all conversations.
+        page_size: if request.page > 1 { 0 } else { u32::try_from(page(conversations_max).end).unwrap_or(u32::MAX) },
+        message_limit,
+        last_msg_seqs: request.last_msg_seqs.clone(),
+        only_unread,
+        excluded_types: excluded_types.clone(),
+        ..pb::ConversationSyncRequest::default()
     };
-    let mut entries = pages.collect_newest(rows, conversations_max, is_visible).await?;
+    // Devices of one user may read lists with different filters and page sizes at the same time.
+    let filters = filter_first.then(|| (only_unread, excluded_types.iter().collect::<BTreeSet<_>>()));
+    let cache_key = || format!("{} {filters:?} {}", request.page_size, request.uid);
+    if request.page > 1
+        && let Some(order) = permits.cached_order(&cache_key())
+    {
+        query.channels = order.get(page(order.len())).unwrap_or_default().iter().map(channel_ref).collect();
+        return if query.channels.is_empty() { Ok(Vec::new()) } else { next_sync_batch(node, &mut query).await };
+    }
+    let mut entries = newest_entries(node, query, conversations_max).await?;
     if filter_first {
-        let filter = SyncFilter::new(&request.last_msg_seqs, unread_only, excluded);
-        entries.retain(|ConversationEntry { channel: ChannelKey { id, kind }, row, head }| {
-            // Another device may have fewer messages, so `last_msg_seqs` removes no unread conversation here.
-            filter
-                .lower_bound(user_facing_id(uid, id, *kind), *kind, row.read)
-                .is_some_and(|after_seq| !unread_only || head.last > after_seq.min(row.read))
+        // Another device may have fewer messages, so `last_msg_seqs` removes no unread conversation here.
+        let read_seq = |entry: &pb::SyncEntry| entry.conversation.as_ref().map_or(0, |row| row.read);
+        entries.retain(|entry| {
+            entry.after_seq.is_some_and(|after_seq| !only_unread || entry.last_seq > after_seq.min(read_seq(entry)))
         });
     }
-    let range = page_range(entries.len(), request.page, request.page_size);
-    if request.page > 0 {
-        permits.cache_order(&cache_key, entries.iter().map(|entry| entry.channel.clone()).collect());
+    let range = page(entries.len());
+    // If nothing has changed, the order is unknown, and another device may be reading the pages of the cached one.
+    if request.page > 0 && !entries.is_empty() {
+        let is_only_page = range == (0..entries.len());
+        let channels = entries.iter().filter_map(|entry| entry.conversation.as_ref()?.channel.as_ref());
+        let order = if is_only_page { Vec::new() } else { channels.map(to_channel_key).collect() };
+        permits.cache_order(&cache_key(), order);
     }
-    Ok(Selection::Sorted(entries.drain(range).collect()))
+    Ok(entries.drain(range).collect())
 }
 
-/// Reads the user's conversations in these channels.
-async fn read_rows(
+/// Reads all batches of a query, and returns the `count` newest entries, newest first.
+async fn newest_entries(
+    node: &dyn Node,
+    mut query: pb::ConversationSyncRequest,
+    count: usize,
+) -> Result<Vec<pb::SyncEntry>, NodeError> {
+    let mut entries = Vec::new();
+    loop {
+        entries.extend(next_sync_batch(node, &mut query).await?);
+        entries.sort_by_key(|entry| Reverse(entry.last_ms));
+        entries.truncate(count);
+        if query.after.is_none() {
+            return Ok(entries);
+        }
+    }
+}
+
+/// Builds the responses for the changed conversations. Reads the messages that the entries do not contain yet.
+async fn read_messages(
     node: &dyn Node,
     uid: &str,
-    channels: &[ChannelKey],
-) -> Result<Vec<(ChannelKey, Option<pb::Conversation>)>, NodeError> {
-    let mut rows = Vec::with_capacity(channels.len());
-    for chunk in channels.chunks(QUERIES_PER_LOOKUP) {
-        let found = lookup_all(node, chunk.iter().map(|channel| conversation_query(uid, channel)).collect()).await?;
-        rows.extend(chunk.iter().cloned().zip(found.into_iter().map(|response| response.conversation)));
+    entries: Vec<pb::SyncEntry>,
+    limit: u32,
+) -> Result<Vec<(ChannelKey, Conversation)>, NodeError> {
+    let (mut changed, mut recents) = (Vec::with_capacity(entries.len()), Vec::with_capacity(entries.len()));
+    for pb::SyncEntry { conversation, last_seq, after_seq, recent, .. } in entries {
+        let Some(after_seq) = after_seq.filter(|after_seq| last_seq > *after_seq) else { continue };
+        let Some((channel, row)) = conversation.and_then(with_channel_key) else { continue };
+        if recents.len() == changed.len() {
+            recents.extend(recent);
+        }
+        changed.push((ConversationEntry { channel, row, head: pb::Head::default() }, after_seq));
     }
-    Ok(rows)
+    let to_query = |(entry, after_seq): &(ConversationEntry, u32)| {
+        messages_query(uid, &entry.channel, entry.position(), *after_seq)
+    };
+    let recents = read_remaining_recent(node, &changed, recents, to_query, limit).await?;
+    changed.into_iter().zip(&recents).map(|((entry, _), recent)| to_conversation(uid, entry, recent)).collect()
 }
 
 /// Adds the current state of stream messages to these conversations.

@@ -196,9 +196,9 @@ impl Node for FakeNode {
         })
     }
 
-    async fn changed_conversations(&self, _: pb::NewsRequest) -> Result<pb::NewsReply, NodeError> {
+    async fn sync_conversations(&self, _: pb::ConversationSyncRequest) -> Result<pb::ConversationSyncReply, NodeError> {
         self.fail_if_set()?;
-        Ok(pb::NewsReply::default())
+        Ok(pb::ConversationSyncReply::default())
     }
 
     async fn readers(&self, request: pb::ReadersRequest) -> Result<pb::ReadersReply, NodeError> {

@@ -165,13 +165,16 @@ impl ClusterDataClient {
         )
     }
 
-    /// Returns the conversations of a user that have new messages or waiting commands.
-    /// A cluster daemon of an earlier release refuses it with [`pb::Code::Rejected`].
+    /// Compares the conversations of a user with their channels. A cluster daemon of an earlier release refuses it with
+    /// [`pb::Code::Rejected`].
     ///
     /// # Errors
     /// [`CallError`].
-    pub async fn news(&self, request: pb::NewsRequest) -> Result<pb::NewsReply, CallError> {
-        call_with_retry!(self, News(request), CONTROL_DEADLINE)
+    pub async fn sync_conversations(
+        &self,
+        request: pb::ConversationSyncRequest,
+    ) -> Result<pb::ConversationSyncReply, CallError> {
+        call_with_retry!(self, ConversationSync(request), CONTROL_DEADLINE)
     }
 
     /// Returns the unfinished work of the channels in some buckets, oldest first for each channel.

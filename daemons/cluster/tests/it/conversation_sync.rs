@@ -1,5 +1,5 @@
-//! Tests `NewsRequest`, which uses a cache of the last sequences of channels. It must find the same conversations as
-//! listing all of them and reading the head of each channel.
+//! Tests `ConversationSyncRequest`, which uses a cache of the last sequences of channels. It must find the same
+//! conversations as listing all of them and reading the head of each channel.
 
 use bytes::{BufMut, BytesMut};
 use proptest::prelude::*;
@@ -9,9 +9,9 @@ use wk_cluster::channel::command::{
     encode_remove_channel, encode_trims,
 };
 use wk_cluster::channel::last_seq_cache::LastSeqCache;
-use wk_cluster::limits::INLINE_ROWS_MAX;
+use wk_cluster::limits::{INLINE_ROWS_MAX, ROWS_MAX};
 use wk_cluster::shard::command::Command;
-use wk_cluster::shard::conversation_sync::changed_conversations;
+use wk_cluster::shard::conversation_sync::sync_conversations;
 use wk_cluster::shard::read::conversations;
 use wk_link::record::{ChannelBatch, Message, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
@@ -21,6 +21,7 @@ use wk_proto::cluster::v1::request::Op;
 use wk_store::keys::hash_payload;
 use wk_store::{DataDb, Options};
 use wk_types::channel::{CMD_SUFFIX, person_channel_id};
+use wk_types::history_start::{MARKER_ROW_SUB, log_row_sub};
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{ChannelKey, ChannelType, SYSTEM_UID};
 
@@ -215,59 +216,73 @@ impl Fixture {
     }
 }
 
-/// Computes the expected response to `request` from all conversations and the heads of their channels.
-fn naive_changes(db: &DataDb, request: &pb::NewsRequest) -> Vec<pb::News> {
+/// Computes the expected entries from all conversations and the heads of their channels.
+fn naive_sync(db: &DataDb, request: &pb::ConversationSyncRequest) -> Vec<pb::SyncEntry> {
     let uid = request.uid.as_str();
-    let rows = conversations(db, &pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 })
-        .expect("conversations are read")
-        .conversations;
-    let (filter, is_chat) =
-        (SyncFilter::new(&request.known, request.unread, &request.excluded), request.kinds() == pb::Kinds::Chat);
-    let head_query = |row: pb::Conversation| {
-        let channel = row.channel.clone().expect("each row has a channel");
-        let kind = ChannelType(u8::try_from(channel.r#type).expect("a type has one byte"));
-        let client_channel_id = user_facing_id(uid, &channel.id, kind);
-        if row.kinds & request.kinds == 0 || is_chat && client_channel_id == SYSTEM_UID {
-            return None;
-        }
-        let head = if is_chat {
-            let floor = filter.lower_bound(client_channel_id, kind, row.read)?.max(row.deleted);
-            pb::HeadOf {
-                channel: Some(channel),
-                uid: uid.into(),
-                floor,
-                counted: Some(row.read.max(row.deleted)),
-                newest: 0,
-            }
-        } else {
-            let log = pb::ChannelRef { id: format!("{}{CMD_SUFFIX}", channel.id), ..channel };
-            pb::HeadOf { channel: Some(log), floor: row.commands, ..Default::default() }
-        };
-        Some((row, head))
-    };
-    let (rows, channels): (Vec<_>, Vec<_>) = rows.into_iter().filter_map(head_query).unzip();
-    if rows.is_empty() {
-        return Vec::new();
+    let list = pb::ConversationsRequest { uid: uid.into(), after: None, limit: 100 };
+    let mut rows = conversations(db, &list).expect("conversations are read").conversations;
+    if !request.channels.is_empty() {
+        let row_of = |channel| rows.iter().find(|row| row.channel.as_ref() == Some(channel)).cloned();
+        rows = request.channels.iter().filter_map(row_of).collect();
     }
-    let floors: Vec<u32> = channels.iter().map(|head| head.floor).collect();
-    let recents =
-        read_recent(db, &pb::RecentRequest { channels, limit: request.limit }).expect("heads are read").channels;
-    let found = rows.into_iter().zip(floors).zip(recents).filter_map(|((row, floor), recent)| {
-        let has_changes =
-            if is_chat { recent.count > 0 } else { recent.head.expect("each channel has a head").last > floor };
-        has_changes.then(|| pb::News { conversation: Some(row), recent: Some(recent).filter(|_| is_chat) })
-    });
-    found.collect()
+    let filter = SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types);
+    let is_chat = request.kinds() == pb::Kinds::Chat;
+    let (mut visible, mut conversation_count) = (Vec::new(), 0);
+    for row in rows {
+        let mut channel = row.channel.clone().expect("each row has a channel");
+        let kind = ChannelType(u8::try_from(channel.r#type).expect("a type has one byte"));
+        let user_facing = user_facing_id(uid, &channel.id, kind);
+        if row.kinds & request.kinds == 0 || is_chat && user_facing == SYSTEM_UID {
+            continue;
+        }
+        conversation_count += 1;
+        let (hidden_seq, after_seq) = if is_chat {
+            (row.deleted, filter.lower_bound(user_facing, kind, row.read).map(|seq| seq.max(row.deleted)))
+        } else {
+            channel.id.push_str(CMD_SUFFIX);
+            (0, Some(row.commands))
+        };
+        let (floor, counted) = (after_seq.unwrap_or(0), Some(row.read.max(row.deleted)));
+        let channels = vec![pb::HeadOf { channel: Some(channel), uid: uid.into(), floor, counted, newest: 0 }];
+        let recents = read_recent(db, &pb::RecentRequest { channels, limit: request.message_limit });
+        let recent = recents.expect("heads are read").channels.remove(0);
+        let head = recent.head.expect("each channel has a head");
+        if head.last > hidden_seq.max(head.first.saturating_sub(1)) {
+            let (last_seq, last_ms, recent) = (head.last, head.last_ms, is_chat.then_some(recent));
+            visible.push(pb::SyncEntry { conversation: Some(row), last_seq, last_ms, after_seq, recent });
+        }
+    }
+    let is_changed = |entry: &&pb::SyncEntry| entry.after_seq.is_some_and(|seq| entry.last_seq > seq);
+    let mut changed: Vec<_> = visible.iter().filter(is_changed).cloned().collect();
+    if is_chat && request.channels.is_empty() {
+        if conversation_count > request.page_size && !changed.is_empty() {
+            return visible.into_iter().map(|entry| pb::SyncEntry { recent: None, ..entry }).collect();
+        }
+        changed.sort_by_key(|entry| std::cmp::Reverse(entry.last_ms));
+    }
+    changed
 }
 
-fn chats_request(uid: &str, limit: u32) -> pb::NewsRequest {
-    pb::NewsRequest {
-        uid: uid.into(),
-        kinds: pb::Kinds::Chat.into(),
-        conversations_max: 100,
-        limit,
-        ..Default::default()
-    }
+fn chats_request(uid: &str, message_limit: u32) -> pb::ConversationSyncRequest {
+    let kinds = pb::Kinds::Chat.into();
+    pb::ConversationSyncRequest { uid: uid.into(), kinds, page_size: 100, message_limit, ..Default::default() }
+}
+
+/// Requests with every filter, for a list of one page, of several pages, and for given channels.
+fn request_variants(uid: &str) -> [pb::ConversationSyncRequest; 8] {
+    type Request = pb::ConversationSyncRequest;
+    let with_seqs = Request { last_msg_seqs: "g0:2:3|g1:2:0|u1:1:2|u0:1:1".into(), ..chats_request(uid, 2) };
+    let filtered = Request { only_unread: true, excluded_types: vec![1, 2], ..with_seqs.clone() };
+    [
+        chats_request(uid, 20),
+        Request { only_unread: true, ..chats_request(uid, 1) },
+        Request { page_size: 1, ..chats_request(uid, 1) },
+        Request { page_size: 1, ..filtered.clone() },
+        Request { channels: ["g2", "none", "g0"].map(group_channel).into(), ..with_seqs.clone() },
+        Request { kinds: pb::Kinds::Commands.into(), ..chats_request(uid, 0) },
+        with_seqs,
+        filtered,
+    ]
 }
 
 proptest! {
@@ -276,72 +291,84 @@ proptest! {
     #[test]
     fn batched_query_matches_naive_lookups(steps in prop::collection::vec(step(), 1..100)) {
         let folder = tempfile::tempdir().unwrap();
-        let (mut fixture, last_seq_cache) =
-            (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
+        let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+        let last_seq_cache = LastSeqCache::default();
         for (step_index, (user, channel, step)) in steps.into_iter().enumerate() {
             fixture.apply_step(user, channel, step);
             if step_index % 4 > 0 {
                 continue;
             }
-            for uid in (0..USERS).map(|user| format!("u{user}")) {
-                let known = "g0:2:3|g1:2:0|u1:1:2|u0:1:1".to_owned();
-                for request in [
-                    chats_request(&uid, 20),
-                    pb::NewsRequest { unread: true, ..chats_request(&uid, 1) },
-                    pb::NewsRequest { known: known.clone(), ..chats_request(&uid, 2) },
-                    pb::NewsRequest { known, unread: true, excluded: vec![1, 2], ..chats_request(&uid, 9) },
-                    pb::NewsRequest { kinds: pb::Kinds::Commands.into(), ..chats_request(&uid, 0) },
-                ] {
-                    let found = changed_conversations(&fixture.machines.db, &last_seq_cache, &request, u32::MAX)
-                        .unwrap().news;
-                    prop_assert_eq!(found, naive_changes(&fixture.machines.db, &request), "after step {}, {:?}: {:?}",
-                        step_index, step, request);
-                }
+            for request in (0..USERS).flat_map(|user| request_variants(&format!("u{user}"))) {
+                let db = &fixture.machines.db;
+                let entries = sync_conversations(db, &last_seq_cache, &request, u32::MAX).unwrap().entries;
+                prop_assert_eq!(entries, naive_sync(db, &request), "step {}, {:?}: {:?}", step_index, step, request);
             }
         }
     }
 }
 
+fn run_sync(fixture: &Fixture, request: &pb::ConversationSyncRequest) -> pb::ConversationSyncReply {
+    sync_conversations(&fixture.machines.db, &LastSeqCache::default(), request, u32::MAX).expect("rows are read")
+}
+
+fn message_counts(reply: &pb::ConversationSyncReply) -> Vec<Option<u32>> {
+    reply.entries.iter().map(|entry| entry.recent.as_ref().map(|recent| recent.count)).collect()
+}
+
 #[test]
-fn oversized_response_is_truncated_or_refused() {
+fn full_reply_lists_further_conversations_without_messages() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut fixture, last_seq_cache) =
-        (Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap()), LastSeqCache::default());
+    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
     for channel_index in 0..3 {
         fixture.apply_step(0, channel_index, Step::Join);
         for id in 1..=3 {
             let ChannelKey { id: channel, kind } = channel(channel_index);
-            fixture.append(
-                &channel,
-                kind,
-                &TestMessage::new(i64::try_from(channel_index).unwrap() * 3 + id, "u1", "", &vec![7; 900_000]),
-            );
+            let message_id = i64::try_from(channel_index).unwrap() * 3 + id;
+            fixture.append(&channel, kind, &TestMessage::new(message_id, "u1", "", &vec![7; 900_000]));
         }
     }
-    let found =
-        changed_conversations(&fixture.machines.db, &last_seq_cache, &chats_request("u0", 3), u32::MAX).unwrap().news;
-    let counts: Vec<_> = found.iter().map(|news| news.recent.as_ref().map(|recent| recent.count)).collect();
-    assert_eq!(counts, [Some(3), Some(3), None], "six messages fill the answer");
-    let outcome = |request| {
-        changed_conversations(&fixture.machines.db, &last_seq_cache, &request, u32::MAX)
-            .map(|reply| reply.news.len())
-            .map_err(|outcome| outcome.code)
-    };
-    let row = pb::RowKey { table: pb::Table::System.into(), id: "u0".into(), sub: 1 };
-    let unless = pb::NewsRequest { unless: Some(row.clone()), ..chats_request("u0", 1) };
-    assert_eq!(outcome(pb::NewsRequest { conversations_max: 3, ..chats_request("u0", 1) }), Ok(3));
-    let limited = pb::NewsRequest { conversations_max: 2, ..chats_request("u0", 1) };
-    assert_eq!(outcome(limited.clone()), Err(pb::Code::TooLarge));
-    assert_eq!(
-        outcome(pb::NewsRequest { known: "g0:2:3|g1:2:3|g2:2:3".into(), ..limited }),
-        Ok(0),
-        "the limit applies only with news"
-    );
-    assert_eq!(outcome(unless.clone()), Ok(3));
-    fixture.propose("u0", C::Put(pb::PutRow { key: Some(row), value: vec![1] }));
-    let refused =
-        changed_conversations(&fixture.machines.db, &last_seq_cache, &unless, u32::MAX).map_err(|outcome| outcome.code);
-    assert_eq!(refused, Err(pb::Code::Rejected));
+    let reply = run_sync(&fixture, &chats_request("u0", 3));
+    assert_eq!(message_counts(&reply), [Some(3), Some(3), None], "six messages fill the reply");
+}
+
+#[test]
+fn messages_of_an_erased_user_are_hidden_from_the_next_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let chat = ChannelKey::new(person_channel_id("u0", "u1"), ChannelType::PERSON);
+    for uid in ["u0", "u1"] {
+        let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Join.into());
+        fixture.change(uid, &chat, pb::ConversationChange { kinds, how, ..Default::default() });
+    }
+    (1..=3).for_each(|id| fixture.append(&chat.id, chat.kind, &TestMessage::new(id, "u1", "", b"x")));
+    let log_sub = log_row_sub("u0", chat.kind, &chat.id).unwrap();
+    for (id, sub, value) in [(&*chat.id, log_sub, 2_u32.to_le_bytes().to_vec()), ("u0", MARKER_ROW_SUB, vec![1])] {
+        let key = Some(pb::RowKey { table: pb::Table::System.into(), id: id.into(), sub });
+        fixture.propose(id, C::Put(pb::PutRow { key, value }));
+    }
+    assert_eq!(message_counts(&run_sync(&fixture, &chats_request("u0", 9))), [Some(1)]);
+    assert_eq!(message_counts(&run_sync(&fixture, &chats_request("u1", 9))), [Some(3)]);
+}
+
+#[test]
+fn long_list_continues_in_the_next_reply() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::open(DataDb::open(folder.path(), &Options::default()).unwrap());
+    let group = |number: u32| ChannelKey::new(format!("g{number:05}"), ChannelType::GROUP);
+    for number in 0..=ROWS_MAX {
+        let (kinds, how) = (pb::Kinds::Chat.into(), pb::How::Join.into());
+        fixture.change("u0", &group(number), pb::ConversationChange { kinds, how, ..Default::default() });
+    }
+    for number in [0, ROWS_MAX - 1, ROWS_MAX] {
+        fixture.append(&group(number).id, ChannelType::GROUP, &TestMessage::new(i64::from(number) + 1, "u1", "", b"x"));
+    }
+    let request = pb::ConversationSyncRequest { page_size: u32::MAX, ..chats_request("u0", 1) };
+    let first = run_sync(&fixture, &request);
+    assert_eq!(message_counts(&first), [None, None]);
+    assert_eq!(first.next, Some(group_channel(&group(ROWS_MAX - 1).id)));
+    let second = run_sync(&fixture, &pb::ConversationSyncRequest { after: first.next, ..request });
+    assert_eq!(message_counts(&second), [None]);
+    assert_eq!(second.next, None);
 }
 
 #[tokio::test]
@@ -363,13 +390,14 @@ async fn serves_users_with_few_and_many_conversations() {
     client.call(Op::Propose(pb::ProposeRequest { commands })).await.unwrap();
     client.append(append_request(&[("g7", vec![TestMessage::new(1, "eve", "", b"x")])])).await.unwrap();
     for uid in ["ann", "bob"] {
-        let Ok(ReplyResult::News(reply)) = client.call(Op::News(chats_request(uid, 20))).await else {
-            unreachable!("no news")
+        let Ok(ReplyResult::ConversationSync(reply)) = client.call(Op::ConversationSync(chats_request(uid, 20))).await
+        else {
+            unreachable!("the request has failed")
         };
         let found: Vec<_> = reply
-            .news
+            .entries
             .into_iter()
-            .map(|news| (news.conversation.unwrap().channel, news.recent.unwrap().count))
+            .map(|entry| (entry.conversation.unwrap().channel, entry.recent.unwrap().count))
             .collect();
         assert_eq!(found, [(Some(group_channel("g7")), 1)], "{uid}");
     }

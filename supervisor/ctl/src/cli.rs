@@ -4,6 +4,8 @@ mod backup;
 mod endpoints;
 pub(crate) mod help;
 mod import;
+#[cfg(test)]
+mod reference;
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -29,8 +29,9 @@ use axum::{Router, middleware};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wk_base::clock::unix_ms;
 use wk_business::config;
-use wk_business::text::{constant_time_eq, unix_ms};
+use wk_business::text::constant_time_eq;
 use wk_manager::pages::control::Control;
 use wk_types::demo::make_id;
 

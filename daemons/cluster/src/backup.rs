@@ -19,8 +19,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use wk_backup::{BaseBackup, FORMAT_VERSION, Manifest, Writer, total_size};
+use wk_base::clock::unix_ms_u64;
 use wk_proto::cluster::v1 as pb;
-use wk_rpc::clock::unix_ms;
 use wk_store::{DataDb, StoreError, can_hard_link};
 use wk_telemetry::IntGauge;
 
@@ -219,7 +219,7 @@ impl BackupJob {
         let checkpoint = folder.join("data");
         let audit_files = files::copy_audit_files(&self.extra_files.data_dir, &folder)?;
         let mut manifest = std::mem::take(&mut self.manifest);
-        manifest.created_at_ms = u64::try_from(unix_ms()).unwrap_or(0);
+        manifest.created_at_ms = unix_ms_u64();
         self.db.checkpoint(&checkpoint).map_err(BackupError::Checkpoint)?;
         manifest.id_time_max_ms = self.ids.ceiling_ms();
         let base_names: BTreeSet<&str> = self.request.have.iter().map(String::as_str).collect();

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::millis;
 use wk_config::DiskSpace;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{Group, Groups};
@@ -249,7 +250,7 @@ pub async fn flush_loop(groups: Groups, db: DataDb, interval: Duration, metrics:
         }
         last_flush = Instant::now();
         metrics.store.flushes.inc();
-        set_gauge(&metrics.store.flush_last_ms, u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX));
+        set_gauge(&metrics.store.flush_last_ms, millis(started.elapsed()));
     }
 }
 

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::time::sleep;
+use wk_base::clock::unix_ms;
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, InFlight, OrExit};
 use wk_raft::Groups;
 use wk_rpc::TableWatch;
-use wk_rpc::clock::unix_ms;
 use wk_rpc::table::{NODE_SOCKET, Table};
 use wk_types::Daemon;
 

@@ -4,8 +4,8 @@
 use std::io;
 
 use tokio::time::{Instant, sleep};
+use wk_base::clock::{millis, monotonic_ms};
 use wk_lifecycle::{Context, ServingLease};
-use wk_rpc::clock::monotonic_ms;
 use wk_types::{Incarnation, NodeId};
 
 use crate::limits::{
@@ -92,7 +92,7 @@ pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopp
 }
 
 fn monotonic_ms_after(duration: std::time::Duration) -> u64 {
-    monotonic_ms() + u64::try_from(duration.as_millis()).unwrap_or(0)
+    monotonic_ms() + millis(duration)
 }
 
 impl LeaseWriter {

@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
+use wk_base::clock::millis;
 use wk_config::{Network, ParseNetworkError, Reactor};
 use wk_types::visitors::Visitors;
 use wk_types::{Incarnation, NodeId};
@@ -96,9 +96,9 @@ impl Settings {
             trusted_proxies,
             json_rpc_enabled: !config.disable_json_rpc,
             visitors: config.visitors(),
-            handshake_timeout_ms: to_ms(limits.handshake_timeout),
-            idle_timeout_ms: to_ms(config.conn_idle_time),
-            ping_after_ms: to_ms(config.gateway.ping_after),
+            handshake_timeout_ms: millis(limits.handshake_timeout),
+            idle_timeout_ms: millis(config.conn_idle_time),
+            ping_after_ms: millis(config.gateway.ping_after),
             frame_bytes_max: limits.frame_bytes.as_usize(),
             pending_sends_max: limits.frames_unsettled,
             pending_send_bytes_max: u32::try_from(limits.bytes_unsettled.0).unwrap_or(u32::MAX),
@@ -127,15 +127,15 @@ impl Default for Settings {
             trusted_proxies: Arc::from([]),
             json_rpc_enabled: true,
             visitors: Visitors::default(),
-            first_bytes_timeout_ms: to_ms(limits::FIRST_BYTES_TIMEOUT),
-            login_timeout_ms: to_ms(limits::LOGIN_TIMEOUT),
-            handshake_timeout_ms: to_ms(limits::HANDSHAKE_TIMEOUT),
-            no_worker_timeout_ms: to_ms(limits::NO_WORKER_TIMEOUT),
+            first_bytes_timeout_ms: millis(limits::FIRST_BYTES_TIMEOUT),
+            login_timeout_ms: millis(limits::LOGIN_TIMEOUT),
+            handshake_timeout_ms: millis(limits::HANDSHAKE_TIMEOUT),
+            no_worker_timeout_ms: millis(limits::NO_WORKER_TIMEOUT),
             idle_timeout_ms: 180_000,
-            ping_after_ms: to_ms(limits::PING_AFTER),
-            stall_timeout_ms: to_ms(limits::OUTPUT_STALL_TIMEOUT),
-            quiesce_silence_ms: to_ms(limits::QUIESCE_SILENCE_TIMEOUT),
-            linger_ms: to_ms(limits::LINGER_TIMEOUT),
+            ping_after_ms: millis(limits::PING_AFTER),
+            stall_timeout_ms: millis(limits::OUTPUT_STALL_TIMEOUT),
+            quiesce_silence_ms: millis(limits::QUIESCE_SILENCE_TIMEOUT),
+            linger_ms: millis(limits::LINGER_TIMEOUT),
             frame_bytes_max: wk_types::limits::FRAME_BODY_BYTES_MAX,
             pending_sends_max: limits::PENDING_SENDS_MAX,
             pending_send_bytes_max: limits::PENDING_SEND_BYTES_MAX,
@@ -146,10 +146,6 @@ impl Default for Settings {
             ring_retry_timeout_ms: 0,
         }
     }
-}
-
-pub(crate) fn to_ms(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 
+use wk_base::clock::millis;
 use wk_link::sender::Ticket;
 use wk_proto::gateway::v1 as pb;
 use wk_types::limits::SEND_DEADLINE;
@@ -106,7 +107,7 @@ pub struct InFlight {
 impl InFlight {
     /// Adds a SEND that was passed to a worker. Its deadline counts from `accepted_ms`.
     pub fn insert(&mut self, id: MessageId, entry: InFlightEntry, accepted_ms: u64) {
-        let due_ms = accepted_ms + u64::try_from(SEND_DEADLINE.as_millis()).unwrap_or(u64::MAX);
+        let due_ms = accepted_ms + millis(SEND_DEADLINE);
         self.deadlines.push_back((due_ms, id));
         self.pending_count += 1;
         let previous = self.entries.insert(id, entry);

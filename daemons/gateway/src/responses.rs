@@ -97,7 +97,7 @@ pub fn suback(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect,
 
 /// Appends the EVENT that tells a client that it will get updates of edited messages.
 pub fn edits_ready(out: &mut Vec<u8>, json: bool, version: Version, dialect: Dialect) {
-    let timestamp = wk_rpc::clock::unix_ms();
+    let timestamp = wk_base::clock::unix_ms();
     let event = Event { id: "message_updates", kind: "message_updates.ready", timestamp, data: br#"{"enabled":true}"# };
     if json {
         notices::event(out, &event, dialect);

@@ -27,17 +27,17 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use wk_base::clock::{millis, monotonic_ms, monotonic_us};
 use wk_lifecycle::{Context, DaemonSpec, Exit, Failure, Hook, InFlight, Mechanism, OrExit, ReexecStep};
 use wk_link::ring::Window;
 use wk_link::{LinkHooks, LinkServer, LinkSet, LinkSetConfig, Quarantine, sender};
 use wk_proto::gateway::v1::gateway_admin_server::GatewayAdminServer;
-use wk_rpc::clock::{monotonic_ms, monotonic_us};
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::{ClusterDataClient, IdAllocator, IdSource, Table, TableWatch};
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{Daemon, Pool};
 
-use crate::config::{Settings, to_ms};
+use crate::config::Settings;
 use crate::connections::ConnectionsService;
 use crate::downlink::{Downlink, SessionSnapshot, can_serve_logins};
 use crate::hub::HubDeps;
@@ -109,7 +109,7 @@ pub async fn run(context: Context) -> Result<(), Failure> {
     let mut settings =
         Settings::from_config(&config, context.instance().slot, context.incarnation()).or_exit(Exit::BadConfig)?;
     if handover_state.is_some() {
-        settings.ring_retry_timeout_ms = to_ms(RING_RETRY_TIMEOUT);
+        settings.ring_retry_timeout_ms = millis(RING_RETRY_TIMEOUT);
     }
     let settings = Arc::new(settings);
     let listeners = listeners(&context)?;
@@ -400,7 +400,7 @@ impl Gateway {
     /// After a quiesce, closes the connections as soon as the workers have nothing more to send. The workers are still
     /// running at that time, so they learn that the connections have ended.
     fn close_when_quiet(&self, state: &mut ServeState) {
-        let quiet_ms = u64::try_from(QUIET_BEFORE_CLOSE.as_millis()).unwrap_or(0);
+        let quiet_ms = millis(QUIET_BEFORE_CLOSE);
         if state.awaits_quiet()
             && all_connects_received(&self.hubs, state.connect_deadline)
             && self.hubs.is_quiet(monotonic_ms(), quiet_ms)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use wk_base::clock::micros;
 use wk_proto::plugin::v1 as pb;
 
 use crate::conn::{CallError, Conn};
@@ -71,11 +72,8 @@ impl CallStats {
     pub(crate) fn to_proto(&self, method: Method, paused: bool) -> Option<pb::Calls> {
         let mut sorted: Vec<_> = self.latencies.iter().collect();
         sorted.sort_unstable();
-        let percentile = |percent: usize| {
-            sorted
-                .get(sorted.len() * percent / 100)
-                .map_or(0, |elapsed| u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX))
-        };
+        let percentile =
+            |percent: usize| sorted.get(sorted.len() * percent / 100).map_or(0, |elapsed| micros(**elapsed));
         let has_data = self.calls + self.waiting + self.dropped > 0;
         has_data.then(|| pb::Calls {
             method: method.name().to_owned(),

@@ -12,8 +12,8 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout};
+use wk_base::clock::unix_ms;
 use wk_proto::wkplugin as kit;
-use wk_rpc::clock::unix_ms;
 use wk_telemetry::LogRateLimiter;
 
 use crate::conn::Conn;

@@ -12,11 +12,11 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wk_base::clock::unix_ms;
 use wk_config::Plugin;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::wkplugin as kit;
 use wk_rpc::ClusterDataClient;
-use wk_rpc::clock::unix_ms;
 use wk_types::NodeId;
 
 use crate::bindings::Bindings;

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_link::item::{Body as _, OfflineNotice};
 use wk_proto::wkplugin as kit;
-use wk_rpc::clock::unix_ms;
 use wk_telemetry::LogRateLimiter;
 
 use crate::calls::ReadyPlugin;
@@ -211,7 +211,7 @@ impl ReceiveHookHandler {
             // order.
             target.conn.call(Method::Receive.path(), packet, started_at + RECEIVE_REPLY_TIMEOUT).await.map(drop)
         } else {
-            let timestamp_ms = u64::try_from(unix_ms()).unwrap_or(0);
+            let timestamp_ms = unix_ms_u64();
             target.conn.send(&Envelope::Message { id: 0, kind: RECEIVE_MESSAGE_KIND, timestamp_ms, body: packet })
         };
         let failed = matches!(result, Err(ref err) if *err != crate::conn::CallError::Timeout);

@@ -7,11 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::time::Instant;
+use wk_base::clock::monotonic_ms;
 use wk_link::hook_responses::{HookResponder, RequestOrigin};
 use wk_link::item::{Body as _, HookDecision, HookRequest};
 use wk_link::{Delivery, LinkSet, Peer};
 use wk_proto::wkplugin as kit;
-use wk_rpc::clock::monotonic_ms;
 use wk_telemetry::trace::{self, RefusedMessage};
 use wk_types::{ConnId, Reason};
 

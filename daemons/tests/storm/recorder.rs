@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use wk_base::clock::micros;
 
 use crate::plan::Plan;
 use crate::records::{Delivery, SendResponse, SentMessage, SourceRecord, WebhookRecord};
@@ -53,7 +54,7 @@ impl Recorder {
 
     /// µs since the run began.
     pub(crate) fn now_us(&self) -> u64 {
-        u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX)
+        micros(self.started_at.elapsed())
     }
 
     pub(crate) fn phase(&self) -> Phase {

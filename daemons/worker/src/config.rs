@@ -1,11 +1,11 @@
 //! Converts the configuration into the rules of each pool.
 
+use wk_base::clock::millis;
 use wk_config::{Config, Secret};
 use wk_token::UserTokenKeys;
 
 use crate::channel;
 use crate::channel::hooks::BeforeSendConfig;
-use crate::clock::millis;
 use crate::limits::HOOK_GRACE_MS;
 use crate::push::retry::RetryPolicy;
 use crate::user::login;

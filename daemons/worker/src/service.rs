@@ -391,7 +391,7 @@ impl WorkerContext {
         let state = Arc::new(PoolState::default());
         let (black_box, last_exit) = self.open_black_box(instance);
         let policy = config::retry_policy(&self.config);
-        let first_scan_ms = wk_rpc::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
+        let first_scan_ms = wk_base::clock::monotonic_ms().saturating_add(policy.scan_interval_ms);
         let (gateways, notices) =
             (self.start_links(instance, Daemon::Gateway, &inbox), self.start_notices(instance, MSG_OFFLINE, &inbox));
         let (worker, plugin_inbox) = (self.clone(), Arc::clone(&inbox));

@@ -18,10 +18,10 @@ use futures_util::{Stream, TryStreamExt};
 use serde_json::json;
 use tokio::time::timeout;
 use tonic::{Code, Status};
+use wk_base::clock::unix_ms_u64;
 use wk_config::{DiskSpace, Env};
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::{BackupKeptRequest, BackupPart, BackupRequest};
-use wk_rpc::clock::unix_ms;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 
@@ -233,7 +233,7 @@ async fn receive(
     output: Output,
 ) -> Result<CompletedBackup, Failure> {
     let mut next = parts.try_next().await.map_err(|status| status_failure(&status))?;
-    let (total_bytes, now_ms) = (next.as_ref().map_or(0, |part| part.total), u64::try_from(unix_ms()).unwrap_or(0));
+    let (total_bytes, now_ms) = (next.as_ref().map_or(0, |part| part.total), unix_ms_u64());
     if total_bytes == 0 {
         return Err(truncated_failure());
     }

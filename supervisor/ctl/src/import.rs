@@ -9,10 +9,10 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
+use wk_base::clock::unix_ms_u64;
 use wk_config::Env;
 use wk_proto::api::v1::import_client::ImportClient;
 use wk_proto::api::v1::{self as pb, ImportPhase, ImportState};
-use wk_rpc::clock::unix_ms;
 use wk_types::{Daemon, Exit};
 
 use crate::cli::{ImportArgs, Output};
@@ -138,11 +138,11 @@ impl ProgressPrinter {
             || state.phase != self.last_state.phase;
         match self.output {
             Output::Table if self.is_terminal => {
-                write!(out, "\r\x1b[2K{}", progress_line(state, now_ms()))?;
+                write!(out, "\r\x1b[2K{}", progress_line(state, unix_ms_u64()))?;
                 out.flush()?;
             }
             _ if state.end.is_some() || !is_due => return Ok(()),
-            Output::Table => writeln!(out, "{}", progress_line(state, now_ms()))?,
+            Output::Table => writeln!(out, "{}", progress_line(state, unix_ms_u64()))?,
             Output::Json | Output::Yaml => writeln!(out, "{}", json::stream_item(&state_json(state), self.output))?,
             Output::Name => {}
         }
@@ -251,10 +251,6 @@ fn print_result(state: &ImportState, output: Output) -> Result<Exit, Failure> {
             if end.text.is_empty() { "something differs: see the table".to_owned() } else { end.text },
         )),
     }
-}
-
-fn now_ms() -> u64 {
-    u64::try_from(unix_ms()).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ use std::time::Duration;
 use serde_json::{Map, Value};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
+use wk_base::clock::unix_ms;
 use wk_config::Env;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
-use wk_rpc::clock::unix_ms;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_types::{Daemon, Exit};
 

@@ -2,6 +2,7 @@
 
 use tokio::time::{Duration, Instant, sleep, timeout};
 use tonic::transport::Channel;
+use wk_base::clock::millis;
 use wk_proto::lifecycle::v1::lifecycle_client::LifecycleClient;
 use wk_proto::lifecycle::v1::{InFlightRequest, QuiesceRequest};
 use wk_types::{Daemon, InstanceName};
@@ -77,7 +78,7 @@ async fn wait_for_conns_closed(daemons: &[(InstanceName, Channel)]) -> InFlightC
 }
 
 async fn send_quiesce(daemons: impl Iterator<Item = &(InstanceName, Channel)>, remaining: Duration) {
-    let deadline_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+    let deadline_ms = millis(remaining);
     let calls = daemons.map(|(name, channel)| async move {
         let call =
             timeout(CALL_TIMEOUT, LifecycleClient::new(channel.clone()).quiesce(QuiesceRequest { deadline_ms })).await;

@@ -16,8 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use wk_backup::{CheckResult, Damage, FileEntry, Manifest, RestoreMarker};
+use wk_base::clock::unix_ms_u64;
 use wk_config::{DiskSpace, Env};
-use wk_rpc::clock::unix_ms;
 use wk_types::{Exit, features};
 
 use crate::backup::progress::Progress;
@@ -194,7 +194,7 @@ fn restore(
 ) -> Result<Exit, Failure> {
     backup_inputs.ensure_restorable()?;
     let newest = backup_inputs.newest_manifest().clone();
-    let now_ms = u64::try_from(unix_ms()).unwrap_or(0);
+    let now_ms = unix_ms_u64();
     check_preconditions(&newest, paths, backup_inputs.total_bytes(), now_ms)?;
     let staged_restore = StagedRestore::create(paths, newest.files.iter().map(|file_entry| file_entry.name.as_str()))?;
     let mut progress = Progress::new(output, false, backup_inputs.total_bytes());

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::time::Instant;
 
 use clap::CommandFactory;
+use wk_base::clock::{millis, unix_ms_u64};
 use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
-use wk_rpc::clock::unix_ms;
 use wk_types::Exit;
 
 use crate::cli::{Cli, Command, ConversationsCommand, ManagerCommand, OpCommand, OpOptions, Output, help};
@@ -177,7 +177,7 @@ async fn run_supervisor_command(
             ops::run(client, Operation::Restart { request, verbose }, &op_options, output).await
         }
         Command::Roll { names, max_unavailable, surge, canary, min_ready, waiting: op_options } => {
-            let min_ready_ms = u64::try_from(min_ready.as_millis()).unwrap_or(u64::MAX).max(1);
+            let min_ready_ms = millis(min_ready).max(1);
             let max_unavailable = max_unavailable.unwrap_or(0);
             let request =
                 pb::OpRequest { names, max_unavailable, surge, canary, min_ready_ms, ..op_options.to_request() };
@@ -207,8 +207,7 @@ async fn run_supervisor_command(
         Command::Why { name } => why::run(client, name, output, paint).await,
         Command::Events { names, follow, since } => {
             // Convert the time to an age. It is at least 1, because 0 means all events.
-            let since_ms =
-                since.map_or(0, |time_ms| u64::try_from(unix_ms()).unwrap_or(0).saturating_sub(time_ms).max(1));
+            let since_ms = since.map_or(0, |time_ms| unix_ms_u64().saturating_sub(time_ms).max(1));
             events::run(client, pb::EventsRequest { since_ms, follow, names }, output, paint).await
         }
         Command::Logs { names, follow, lines, since, level } => {

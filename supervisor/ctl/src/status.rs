@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
+use wk_base::clock::unix_ms_u64;
 use wk_config::Env;
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
-use wk_rpc::clock::unix_ms;
 use wk_types::Exit;
 
 use crate::cli::Output;
@@ -168,7 +168,7 @@ pub(crate) fn render(
 ) -> String {
     let names = snapshot.instances.iter().map(|i| i.name.as_str()).collect();
     let value = json::merge(&json::status_document(snapshot), extras.to_json());
-    let lines = || extras.render(layout.paint, u64::try_from(unix_ms()).unwrap_or(0));
+    let lines = || extras.render(layout.paint, unix_ms_u64());
     json::render(output, &value, names, || {
         format!("{}{}\n\n{}", header(), lines(), status_table::render_tree(snapshot, layout, &BTreeMap::new()))
     })

@@ -10,9 +10,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use wk_base::clock::monotonic_us;
 use wk_config::Env;
 use wk_proto::supervisor::v1 as pb;
-use wk_rpc::clock::monotonic_us;
 use wk_rpc::table::NODE_SOCKET;
 use wk_types::{Daemon, Exit, Pool};
 

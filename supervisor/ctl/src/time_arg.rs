@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use chrono::{DateTime, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
-use wk_rpc::clock::unix_ms;
+use wk_base::clock::{millis, unix_ms_u64};
 
 const FORMAT_ERROR: &str = "expected an age (2h), a date (2026-05-01) or a time (2026-05-01 08:00, \
     2026-05-01T08:00:00Z); without a zone it is that of this machine";
 
 /// Parses an age, or a time in the past. Returns the time in ms since 1970.
 pub(crate) fn parse_past_time(text: &str) -> Result<u64, String> {
-    parse_with_clock(text.trim(), &Local, u64::try_from(unix_ms()).unwrap_or(0))
+    parse_with_clock(text.trim(), &Local, unix_ms_u64())
 }
 
 /// Error for the unit `M`, which can mean minutes or months.
@@ -20,9 +20,8 @@ fn parse_with_clock(text: &str, zone: &impl TimeZone, now_ms: u64) -> Result<u64
     if text.split(|char: char| !char.is_alphabetic()).any(|word| word == "M") {
         return Err(AMBIGUOUS_UNIT_ERROR.to_owned());
     }
-    let to_millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     if let Ok(age) = humantime::parse_duration(text.trim_end_matches("ago").trim_end()) {
-        return Ok(now_ms.saturating_sub(to_millis(age)));
+        return Ok(now_ms.saturating_sub(millis(age)));
     }
     match parse_timestamp(text, zone).and_then(|time_ms| u64::try_from(time_ms).ok()) {
         Some(time_ms) if time_ms <= now_ms => Ok(time_ms),

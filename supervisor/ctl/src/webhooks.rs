@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use tonic::transport::Channel;
 use tonic::{Code as GrpcCode, Response, Status};
+use wk_base::clock::unix_ms_u64;
 use wk_config::Env;
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_client::WebhooksClient;
 use wk_proto::cluster::v1::{self as cluster, Code};
-use wk_rpc::clock::unix_ms;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::status::code_of;
 use wk_types::{Daemon, Exit};
@@ -55,7 +55,7 @@ pub(crate) async fn completion_names(
     let endpoints = api.list(pb::ListRequest {}).await.map(|reply| reply.into_inner().endpoints).unwrap_or_default();
     endpoints
         .into_iter()
-        .map(|endpoint| (endpoint.name.clone(), display::state_with_duration(&endpoint, now_ms())))
+        .map(|endpoint| (endpoint.name.clone(), display::state_with_duration(&endpoint, unix_ms_u64())))
         .collect()
 }
 
@@ -64,7 +64,7 @@ pub(crate) async fn list(mut api: ApiClient, output: Output, paint: Paint) -> Re
     let endpoints = await_response(api.list(pb::ListRequest {})).await?.endpoints;
     let value = endpoints.iter().map(display::endpoint_json).collect();
     let names = endpoints.iter().map(|endpoint| endpoint.name.as_str()).collect();
-    json::print(output, &value, names, || display::render_table(&endpoints, now_ms(), paint))
+    json::print(output, &value, names, || display::render_table(&endpoints, unix_ms_u64(), paint))
 }
 
 /// `wkctl webhook …`, and the commands of `wkctl plugin …` about stored messages.
@@ -90,7 +90,7 @@ pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Ou
         WebhookCommand::Skip { webhook } => {
             let reply = await_response(api.skip(pb::SkipRequest { name: webhook.clone() })).await?;
             let value = serde_json::json!({ "passed_over": reply.waiting, "oldest_ms": reply.oldest_ms });
-            print_result(output, &value, &display::format_skip_result(webhook, &reply, now_ms()), true)
+            print_result(output, &value, &display::format_skip_result(webhook, &reply, unix_ms_u64()), true)
         }
         WebhookCommand::Replay { webhook, from } => {
             let from_ms = from.unwrap_or(0);
@@ -194,8 +194,4 @@ fn status_failure(status: &Status) -> Failure {
         }
         _ => Failure::new(Exit::Bug, format!("the api answered: {message}")),
     }
-}
-
-fn now_ms() -> u64 {
-    u64::try_from(unix_ms()).unwrap_or(0)
 }

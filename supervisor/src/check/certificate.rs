@@ -27,7 +27,7 @@ pub(super) fn check(config: &Config, run_as: &RunAs) -> Vec<Finding> {
         Ok(cert_pair) => cert_pair,
         Err(err) => return vec![error(SUBJECT, err.to_string(), err.advice())],
     };
-    let mut findings = vec![match cert_pair.problem(wk_rpc::clock::unix_s()) {
+    let mut findings = vec![match cert_pair.problem(wk_base::clock::unix_s()) {
         None => passed(SUBJECT, format!("valid until {}", cert_pair.expiry_date())),
         Some(validity) if validity.is_serving => warning(SUBJECT, validity.text, validity.advice),
         Some(validity) => error(SUBJECT, validity.text, validity.advice),
@@ -146,7 +146,7 @@ mod tests {
             "{wrong_name:?}"
         );
         let day_s = 24 * 3600;
-        let now_s = wk_rpc::clock::unix_s();
+        let now_s = wk_base::clock::unix_s();
         for (days, level, word) in [
             ([-80_i64, 10], Level::Warning, "ends on"),
             ([-90, -1], Level::Error, "has ended on"),

@@ -161,7 +161,7 @@ impl<S> AuthGuard<S> {
         let actor = peer.to_string();
         tracing::warn!(actor, text, "call refused");
         self.events.push(pb::Event {
-            wall_ms: wk_rpc::clock::unix_ms(),
+            wall_ms: wk_base::clock::unix_ms(),
             actor,
             kind: "denied".into(),
             cause: EventCause::Denied.name().into(),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tonic::Response;
+use wk_base::clock::millis;
 use wk_ctl::event_format::state_name;
 use wk_ctl::names;
 use wk_proto::node::v1 as node;
@@ -19,10 +20,6 @@ use crate::table::{InstanceView, LastExit, Refusal, State, severity};
 
 /// Number of future restart delays to show.
 const BACKOFF_DELAYS_SHOWN: u32 = 6;
-
-pub(super) fn millis(d: Duration) -> u64 {
-    u64::try_from(d.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// Marks a ready daemon as degraded if one of its components does not work, and returns whether it did. Daemons that
 /// require it are not affected. If a working component has a warning, the warning is shown and the daemon stays ready.

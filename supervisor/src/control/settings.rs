@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use tokio::time::timeout;
+use wk_base::clock::millis;
 use wk_ctl::names;
 use wk_proto::lifecycle::v1::SetLogFilterRequest;
 use wk_proto::lifecycle::v1::admin_client::AdminClient;
@@ -74,7 +75,7 @@ impl ControlState {
         let filter = filter_for_level(&level)
             .ok_or_else(|| Refusal::new(Exit::Usage, "the level is none of trace, debug, info, warn, error"))?;
         let duration = Duration::from_millis(for_ms).clamp(Duration::from_secs(1), LOG_LEVEL_DURATION_MAX);
-        let for_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let for_ms = millis(duration);
         let running: Vec<(InstanceName, u64)> = {
             let snapshot = self.snapshot.borrow();
             let is_selected = |name: InstanceName| {
@@ -111,7 +112,7 @@ impl ControlState {
             text.push_str(&format!("; no answer from {}", join_names(failed)));
         }
         self.events.push(pb::Event {
-            wall_ms: wk_rpc::clock::unix_ms(),
+            wall_ms: wk_base::clock::unix_ms(),
             actor: actor.to_string(),
             kind: "command".into(),
             cause: EventCause::Command.name().into(),

@@ -48,7 +48,7 @@ pub(super) async fn stream_events(
     let (recorded, mut new_events) = run_blocking(move || hub.subscribe()).await;
     let oldest = match request.since_ms {
         0 => i64::MIN,
-        since => wk_rpc::clock::unix_ms().saturating_sub(i64::try_from(since).unwrap_or(i64::MAX)),
+        since => wk_base::clock::unix_ms().saturating_sub(i64::try_from(since).unwrap_or(i64::MAX)),
     };
     let is_selected = |e: &pb::Event| {
         request.names.is_empty() || request.names.iter().any(|n| names::matches_instance(n, &e.instance))
@@ -72,7 +72,7 @@ pub(super) async fn stream_events(
                 let text = format!("lagged({lagged}): this reader was too slow");
                 let marker = pb::Event {
                     kind: "lagged".into(),
-                    wall_ms: wk_rpc::clock::unix_ms(),
+                    wall_ms: wk_base::clock::unix_ms(),
                     lagged,
                     text,
                     ..Default::default()

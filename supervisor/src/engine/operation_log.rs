@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
+use wk_base::clock::{micros, millis};
 use wk_proto::supervisor::v1 as pb;
 
 use crate::control::roles::Actor;
-use crate::observe::timing::micros;
 use crate::resource_limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
 use crate::table::Request;
 
@@ -110,7 +110,6 @@ impl OperationLog {
     /// One summary per operation, latest last. `blockers_for` returns what a running operation waits for, and `None`
     /// for others.
     pub(super) fn list(&self, blockers_for: impl Fn(u64) -> Option<Vec<String>>) -> Vec<pb::OpSummary> {
-        let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         let summary = |(id, e): (&u64, &Entry)| {
             let blockers = blockers_for(*id);
             let names = match e.request.kind {
@@ -129,10 +128,10 @@ impl OperationLog {
                     "waiting"
                 }
                 .into(),
-                age_ms: ms(e.started_at.elapsed()),
+                age_ms: millis(e.started_at.elapsed()),
                 code: e.result.as_ref().map_or(0, |(result, _)| result.code),
                 message: e.result.as_ref().map_or_else(String::new, |(result, _)| result.message.clone()),
-                took_ms: e.result.as_ref().map_or(0, |(_, duration)| ms(*duration)),
+                took_ms: e.result.as_ref().map_or(0, |(_, duration)| millis(*duration)),
                 actor: e.actor.clone(),
                 held_up_by: blockers.unwrap_or_default(),
             }

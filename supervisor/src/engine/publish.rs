@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::watch;
+use wk_base::clock::micros;
 use wk_proto::node::v1 as node;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
@@ -12,7 +13,7 @@ use wk_types::{Daemon, InstanceName};
 use super::{Engine, Snapshot};
 use crate::control::roles::Actor;
 use crate::observe::events::EventCause;
-use crate::observe::timing::{StartTiming, micros};
+use crate::observe::timing::StartTiming;
 use crate::resource_limits::ADOPT_CONFIRM_TIMEOUT;
 use crate::table::NodeState;
 use crate::table::backoff::Time;
@@ -163,7 +164,7 @@ impl Engine {
 
     pub(super) fn send_event(&self, event: pb::Event) {
         let mono_us = micros(self.clock_origin.elapsed());
-        let event = pb::Event { wall_ms: wk_rpc::clock::unix_ms(), mono_us, ..event };
+        let event = pb::Event { wall_ms: wk_base::clock::unix_ms(), mono_us, ..event };
         if self.events.try_send(event).is_err() {
             self.counters.events_dropped.inc();
         }

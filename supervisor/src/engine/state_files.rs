@@ -5,7 +5,7 @@ use std::os::fd::BorrowedFd;
 use std::path::Path;
 use std::time::Instant;
 
-use wk_rpc::clock::monotonic_us;
+use wk_base::clock::monotonic_us;
 
 use super::Engine;
 use crate::config::Config;

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use wk_base::clock::micros;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
@@ -106,11 +107,6 @@ impl StartTiming {
             overhead_us: self.overhead.map(micros),
         }
     }
-}
-
-/// Microseconds for the control socket.
-pub fn micros(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Names of the phases that [`phases`] returns.

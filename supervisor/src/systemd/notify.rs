@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
 use tokio::sync::mpsc;
+use wk_base::clock::monotonic_us;
 use wk_config::Env;
-use wk_rpc::clock::monotonic_us;
 
 use messages::NotifyState;
 pub use passed_fds::PassedFds;

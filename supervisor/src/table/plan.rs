@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use wk_base::clock::micros;
 use wk_proto::supervisor::v1::{PlanReply, PlanStep};
 use wk_types::{Daemon, InstanceName};
 
 use super::{Instance, OpKind, ProcessTable, Refusal, Request};
-use crate::observe::timing::{StartTiming, micros};
+use crate::observe::timing::StartTiming;
 use crate::resource_limits::{FAST_DEADLINE, QUIESCE_DEADLINE, TERM_DEADLINE};
 
 mod roll;

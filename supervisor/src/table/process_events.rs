@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use wk_base::clock::micros;
 use wk_config::Orphans;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
@@ -10,7 +11,6 @@ use super::{
     Action, InactiveState, LastExit, LiveProcess, Measurement, ProbeResult, ProcessEvent, ProcessTable, StopOutcome,
     Termination, TerminationStep,
 };
-use crate::observe::timing::micros;
 use crate::resource_limits::MIN_READY_TIME;
 use crate::table::backoff::{Crash, Time};
 use crate::table::cause::{Cause, Exit};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use wk_rpc::clock::monotonic_us;
+use wk_base::clock::monotonic_us;
 use wk_types::InstanceName;
 
 use crate::config::Config;

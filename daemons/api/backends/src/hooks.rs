@@ -23,13 +23,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::monotonic_ms;
 use wk_business::config::{ConfigError, validate_url};
 use wk_business::metrics::{ApiMetrics, Verdict};
 use wk_config::{BeforeSend, OnTimeout};
 use wk_link::hook_responses::{HookResponder, RequestOrigin};
 use wk_link::item::{Body as _, HookDecision, HookRequest};
 use wk_link::{Delivery, LinkSet, Peer};
-use wk_rpc::clock::monotonic_ms;
 use wk_telemetry::trace::{self, BEFORE_SEND_HOOK, RefusedMessage};
 use wk_types::Reason;
 

@@ -2,6 +2,7 @@
 //! rows again, so a new token, a ban or a change of members applies at once.
 
 use prost::Message as _;
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_rpc::CallError;
@@ -18,7 +19,7 @@ use crate::history::{channel_ref, resolve_log_strict};
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::{Node, NodeError};
 use crate::restrictions::check_uid;
-use crate::text::{constant_time_eq, unix_ms};
+use crate::text::constant_time_eq;
 
 const INVALID_TOKEN: &str = "this is not the token of this user: log in again";
 

@@ -11,10 +11,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize};
+use wk_base::clock::unix_ms;
 
 use crate::actions::Action;
 use crate::limits::AUDIT_LOG_BYTES_MAX;
-use crate::text::unix_ms;
 
 /// One change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,6 +8,7 @@ mod batched_writes;
 mod members;
 
 use prost::Message as _;
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_types::ChannelType;
@@ -20,7 +21,7 @@ use crate::dto::{
 };
 use crate::error::{ApiError, INTERNAL, internal_error};
 use crate::node::{Node, NodeError};
-use crate::text::{fnv1a64, rfc3339, unix_ms};
+use crate::text::{fnv1a64, rfc3339};
 
 pub use members::read_list;
 

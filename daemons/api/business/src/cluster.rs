@@ -10,6 +10,7 @@ mod newest_first;
 mod paging;
 pub mod users;
 
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{BUCKETS, Bucket};
 
@@ -22,7 +23,7 @@ use crate::dto::{
 use crate::error::{ApiError, internal_error};
 use crate::node::Node;
 use crate::node::monitor::Monitor;
-use crate::text::{format_minute, unix_ms};
+use crate::text::format_minute;
 use crate::varz::uptime;
 
 pub use paging::{Paging, bucket_channels as channels_in, bucket_rows as rows_in};

@@ -1,5 +1,6 @@
 //! Lists and closes single client connections (`docs/protocol/http.md` §9).
 
+use wk_base::clock::unix_ms;
 use wk_proto::gateway::v1 as pb;
 use wk_proto::worker::v1::KickRequest;
 use wk_types::{ConnId, NodeId};
@@ -8,7 +9,7 @@ use crate::dto::{ConnectionEnd, ConnectionInfo, ConnectionList, Status};
 use crate::error::{ApiError, internal_error};
 use crate::limits::{CONNECTIONS_OFFSET_MAX, CONNECTIONS_PAGE, CONNECTIONS_PAGE_MAX};
 use crate::node::monitor::Monitor;
-use crate::text::{format_duration, rfc3339, unix_ms};
+use crate::text::{format_duration, rfc3339};
 
 /// Parameters of `/connz`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

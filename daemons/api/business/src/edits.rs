@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use serde::Deserialize;
+use wk_base::clock::unix_ms;
 use wk_link::item::{Deliver, EditNotice, Receivers};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
@@ -27,7 +28,6 @@ use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT, UPDATES_LIMIT_MAX};
 use crate::message_ids::resolve_ids;
 use crate::node::{Node, NodeError};
 use crate::sending::{self, SETTING_STREAM, SYNC_ONCE};
-use crate::text::unix_ms;
 use crate::{history_start, memory_budget};
 
 const EDIT_FAILED: &str = "编辑消息失败！";

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
+use wk_base::clock::unix_ms;
 use wk_link::record::StoredMessage;
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
@@ -28,7 +29,6 @@ use crate::limits::{FIND_MESSAGES_MAX, QUERIES_PER_LOOKUP};
 use crate::node::{Node, NodeError};
 use crate::plugins::bindings;
 use crate::restrictions::{kick_all, lock_row};
-use crate::text::unix_ms;
 
 /// Maximum number of messages in one search request.
 const SEARCH_PAGE_SIZE: u32 = 1000;

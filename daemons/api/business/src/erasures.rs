@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use wk_base::clock::unix_ms;
 use wk_types::features::RETENTION;
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{BUCKETS, SYSTEM_UID};
@@ -31,7 +32,7 @@ use crate::node::monitor::Monitor;
 use crate::node::{Node, NodeError};
 use crate::restrictions::check_uid;
 use crate::state_file;
-use crate::text::{hex, unix_ms};
+use crate::text::hex;
 
 /// Delay after a failure, and while the previous process still runs.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256, Key};
 use tokio::sync::Semaphore;
+use wk_base::clock::unix_s;
 use wk_config::Secret;
 use wk_node::password::{self, PasswordFile};
 use wk_telemetry::LogRateLimiter;
@@ -28,7 +29,7 @@ use wk_telemetry::LogRateLimiter;
 use crate::actions::Action;
 use crate::audit_log::{AuditLog, DescribeAction};
 use crate::limits::{KNOWN_BROWSER_TTL, SESSION_TTL, SIGN_IN_AUDIT_INTERVAL};
-use crate::text::{constant_time_eq, fnv1a64, hex, unix_ms};
+use crate::text::{constant_time_eq, fnv1a64, hex};
 pub use attempts::Origin;
 use attempts::SignInLimiter;
 pub use rights::Rights;
@@ -268,7 +269,7 @@ impl Authenticator {
     }
 
     fn issue(&self, operator: &Operator, ttl: Duration, fingerprint: String) -> (String, u64) {
-        let now_s = now_s();
+        let now_s = unix_s();
         let exp = now_s.saturating_add(ttl.as_secs());
         let claims =
             Claims { iss: self.issuer.clone(), iat: now_s, exp, username: operator.name.to_string(), fingerprint };
@@ -290,7 +291,7 @@ impl Authenticator {
     /// # Errors
     /// [`TokenError`], with the texts of the original.
     pub fn verify_token(&self, token: &str) -> Result<Operator, TokenError> {
-        let claims = verify(&self.signing_key, token, now_s())?;
+        let claims = verify(&self.signing_key, token, unix_s())?;
         let is_valid = if claims.fingerprint.is_empty() {
             self.allows_external_tokens(&claims.username)
         } else {
@@ -301,7 +302,7 @@ impl Authenticator {
 
     /// Returns the operator of a session. `None`: it is invalid, or the password has changed.
     pub fn verify_session(&self, session: &str) -> Option<Operator> {
-        let claims = verify(&self.signing_key, session, now_s()).ok()?;
+        let claims = verify(&self.signing_key, session, unix_s()).ok()?;
         let is_valid = !claims.fingerprint.is_empty() && claims.fingerprint == self.fingerprint(&claims.username);
         self.operator(&claims.username).filter(|_| is_valid)
     }
@@ -314,7 +315,7 @@ impl Authenticator {
 
     /// Returns the id of a known browser, if its cookie belongs to the operator with this name.
     pub fn browser_id(&self, cookie: &str, name: &str) -> Option<u64> {
-        let claims = verify(&self.signing_key, cookie, now_s()).ok()?;
+        let claims = verify(&self.signing_key, cookie, unix_s()).ok()?;
         (claims.fingerprint == BROWSER_FINGERPRINT && claims.username == name).then(|| fnv1a64(cookie.as_bytes()))
     }
 
@@ -328,10 +329,6 @@ impl Authenticator {
     pub fn csrf_token(&self, session: &str) -> String {
         hex(&hmac::sign(&self.signing_key, format!("form\n{session}").as_bytes()).as_ref()[..16])
     }
-}
-
-fn now_s() -> u64 {
-    u64::try_from(unix_ms()).unwrap_or(0) / 1000
 }
 
 fn random_secret() -> io::Result<String> {

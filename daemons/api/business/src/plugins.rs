@@ -10,6 +10,7 @@ use std::future::Future;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status as Refusal};
+use wk_base::clock::unix_ms;
 use wk_proto::plugin::v1 as pb;
 use wk_proto::plugin::v1::host_client::HostClient;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
@@ -19,7 +20,7 @@ use wk_types::{Daemon, NodeId};
 use crate::dto::{Configured, InstalledPlugin, Json, PluginCalls, PluginField, PluginInfo, PluginTemplate, Status};
 use crate::error::ApiError;
 use crate::limits::{PLUGIN_CALL_DEADLINE, PLUGIN_HOST_CONNECT_TIMEOUT};
-use crate::text::{rfc3339, unix_ms};
+use crate::text::rfc3339;
 
 /// The plugin host of this node. Cheap to clone.
 #[derive(Debug, Clone)]

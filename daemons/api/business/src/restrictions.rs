@@ -4,6 +4,7 @@
 use futures_util::future::try_join_all;
 use prost::Message as _;
 use tokio::sync::{Mutex, MutexGuard};
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{KickRequest, OnlineConn};
 use wk_types::channel::has_special_chars;
@@ -15,7 +16,6 @@ use crate::dto::{BarUser, BarredUser, BarredUsers, Status};
 use crate::error::{ApiError, internal_error};
 use crate::node::monitor::Monitor;
 use crate::node::{Node, NodeError};
-use crate::text::unix_ms;
 
 /// Maximum length of a reason. Unit: characters.
 pub const REASON_CHARS_MAX: usize = 200;

@@ -1,6 +1,7 @@
 //! Deletes messages, and sets limits for their age, number and size (`docs/protocol/http.md` §7, `docs/space.md`).
 
 use prost::Message as _;
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_types::ChannelKey;
@@ -13,7 +14,6 @@ use crate::limits::{CLOCK_SKEW_MAX, FIND_MESSAGES_MAX};
 use crate::message_ids::resolve_ids;
 use crate::node::monitor::Monitor;
 use crate::node::{Node, NodeError};
-use crate::text::unix_ms;
 
 const DELETE_FAILED: &str = "删除消息失败！";
 const SET_FAILED: &str = "设置消息保留策略失败！";

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 
+use wk_base::clock::millis_i64;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::worker::v1 as pb;
 use wk_types::channel::{Recipients, base_id, recipients};
@@ -74,7 +75,7 @@ pub async fn list(
     let request = pb::TagsRequest { channel: channel.as_ref().map(channel_ref), limit: TAGS_MAX };
     let mut tags = monitor.tags(request).await.map_err(|err| internal_error(INTERNAL, &err))?;
     tags.sort_by_key(|tag| Reverse(tag.made_at_ms));
-    let expire_ms = i64::try_from(config.monitoring.tag_expire.as_millis()).unwrap_or(i64::MAX);
+    let expire_ms = millis_i64(config.monitoring.tag_expire);
     let to_entry = |tag: pb::Tag| {
         let channel = to_channel_key(tag.channel.as_ref()?);
         Some(TagLine {

@@ -4,7 +4,6 @@ use std::hint::black_box;
 
 use reqwest::Url;
 
-pub use wk_rpc::clock::unix_ms;
 pub use wk_types::hash::fnv1a64;
 
 /// RFC 3339 in UTC with as many fraction digits as needed: `2026-11-23T08:39:12.5Z`.

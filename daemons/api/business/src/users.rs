@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
+use wk_base::clock::unix_ms;
 use wk_proto::worker::v1 as pb;
 use wk_types::SYSTEM_UID;
 use wk_types::channel::has_special_chars;
@@ -11,7 +12,6 @@ use crate::dto::{DeviceQuit, OnlineStatus, Status, UpdateToken};
 use crate::error::{ApiError, INTERNAL, internal_error};
 use crate::node::Node;
 use crate::restrictions::check_uid;
-use crate::text::unix_ms;
 
 /// `POST /user/token`: the worker that owns the uid stores the token and kicks older devices.
 ///

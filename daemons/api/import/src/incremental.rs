@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use wk_business::text::unix_ms;
+use wk_base::clock::unix_ms;
 use wk_proto::api::v1::ImportPhase;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{How, Kinds};

@@ -1,7 +1,7 @@
 //! Imports message logs. Messages keep their sequences, ids and times. An interrupted import of a log continues after
 //! the newest message that is stored here.
 
-use wk_business::text::unix_ms;
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_types::ChannelType;
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use wk_business::text::unix_ms;
+use wk_base::clock::unix_ms_u64;
 use wk_proto::api::v1::{ImportEnd, ImportLeft, ImportPhase, ImportRow, ImportState};
 use wk_types::Exit;
 use wk_types::hash::hash_payload;
@@ -105,7 +105,7 @@ impl Progress {
             state.set_phase(phase);
             state.done = 0;
             state.all = total;
-            state.phase_since_ms = now_ms();
+            state.phase_since_ms = unix_ms_u64();
         }
     }
 
@@ -177,17 +177,13 @@ impl Progress {
     pub(super) fn finish(&self, exit: Exit, text: String) {
         let mut state = self.state.lock();
         state.end = Some(ImportEnd { code: exit.code().into(), text });
-        (state.ended_ms, state.trouble) = (now_ms(), String::new());
+        (state.ended_ms, state.trouble) = (unix_ms_u64(), String::new());
     }
 }
 
 /// Hash of an object that was left out.
 fn skip_hash(reason: &str, example: &str) -> u64 {
     hash_payload(format!("{reason}\n{example}").as_bytes())
-}
-
-pub(super) fn now_ms() -> u64 {
-    u64::try_from(unix_ms()).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
+use wk_base::clock::unix_ms_u64;
 use wk_business::node::owners::Owners;
 use wk_business::text::redact_url;
 use wk_business::thread_pool::ThreadPool;
@@ -26,7 +27,7 @@ use super::address;
 use super::checkpoint::{Checkpoint, ImportFolder};
 use super::fingerprints::Fingerprints;
 use super::probe::probe;
-use super::progress::{Progress, now_ms};
+use super::progress::Progress;
 use super::run::{ImportError, ImportRun};
 use super::source::Source;
 use super::target::Target;
@@ -314,7 +315,7 @@ impl Shared {
         let is_resume = previous.steps_done > 0 && previous.address == url.as_str() && previous.nodes == probed.nodes;
         let previous = if is_resume { previous } else { previous.into_next_run() };
         let state = pb::ImportState {
-            run: now_ms(),
+            run: unix_ms_u64(),
             address: redact_url(url.as_str()),
             dry_run: request.dry_run,
             warnings: probed.warnings,

@@ -30,9 +30,9 @@ use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use wk_base::clock::{millis_i64, unix_ms};
 use wk_business::config::Config;
 use wk_business::state_file;
-use wk_business::text::unix_ms;
 use wk_config::{AlertReceiver, Language};
 use wk_telemetry::IntCounter;
 
@@ -204,6 +204,6 @@ impl Inner {
     }
 
     fn min_duration_ms(&self) -> i64 {
-        i64::try_from(self.min_duration.as_millis()).unwrap_or(i64::MAX)
+        millis_i64(self.min_duration)
     }
 }

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::time::timeout;
+use wk_base::clock::{millis_i64, unix_ms};
 use wk_business::limits::PAGE_DEADLINE;
 use wk_business::node::monitor::Monitor;
-use wk_business::text::unix_ms;
 use wk_config::DiskSpace;
 use wk_proto::gateway::v1::ConnectionsRequest;
 use wk_proto::supervisor::v1::StatusRequest;
@@ -163,7 +163,7 @@ impl Recorder {
         self.sample(&mut meter, started).await;
         let mut disk = [f64::NAN; 3];
         for sample in 0_u64.. {
-            let interval_ms = i64::try_from(HISTORY_INTERVAL.as_millis()).unwrap_or(i64::MAX);
+            let interval_ms = millis_i64(HISTORY_INTERVAL);
             let delay_ms = interval_ms - unix_ms().rem_euclid(interval_ms);
             tokio::time::sleep(Duration::from_millis(delay_ms.unsigned_abs())).await;
             let at_s = to_seconds(unix_ms());

@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use tokio::time::timeout;
+use wk_base::clock::unix_ms;
 use wk_business::dto::{
     ChannelName, ConversationsOfChannels, CountReaders, Decode, MessageSync, MessageUpdate, MessageUpdates, SetUnread,
     decode,
@@ -19,7 +20,7 @@ use wk_business::dto::{
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
 use wk_business::limits::REQUEST_DEADLINE;
-use wk_business::text::{hex, unix_ms};
+use wk_business::text::hex;
 use wk_business::{conversations, history};
 use wk_manager::pages::context::RequestInfo;
 use wk_manager::pages::lang::Lang;

@@ -16,6 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
+use wk_base::clock::unix_ms;
 use wk_link::item::{Body as _, ChannelSend, Encoder, Sendack};
 use wk_link::record::{StoredMessage, encode_message, encode_row};
 use wk_link::{
@@ -28,7 +29,6 @@ use wk_proto::node::v1::node_table_server::{NodeTable, NodeTableServer};
 use wk_proto::worker::v1 as worker;
 use wk_proto::worker::v1::channel_admin_server::{ChannelAdmin, ChannelAdminServer};
 use wk_proto::worker::v1::user_admin_server::{UserAdmin, UserAdminServer};
-use wk_rpc::clock::unix_ms;
 use wk_rpc::{RawHandler, ServeOptions, Table, TableWatch, serve};
 use wk_types::message_ids::first_id;
 use wk_types::{Bucket, Daemon, InstanceName, NodeId, ProcessAddr, Reason};

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use wk_base::clock::millis;
 use wk_store::limits::UNPURGED_LOG_BYTES_MAX;
 use wk_store::{GroupId, LogBackend, LogWriter, StagedSnapshot, StoreError};
 use wk_types::NodeId;
@@ -449,7 +450,6 @@ impl Groups {
 }
 
 fn openraft_config(options: &RaftOptions) -> Result<Config, OpenError> {
-    let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let config = Config {
         cluster_name: "wukongim".into(),
         heartbeat_interval: millis(options.heartbeat_interval),

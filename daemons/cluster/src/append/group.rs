@@ -8,10 +8,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::unix_ms;
 use wk_link::codec::Reader;
 use wk_proto::cluster::v1 as pb;
 use wk_raft::{AppliedProposal, Group, ProposeError};
-use wk_rpc::clock::unix_ms;
 use wk_types::features::CONVERSATIONS;
 
 use super::pending::PendingAppend;

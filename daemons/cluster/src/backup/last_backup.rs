@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
-use wk_rpc::clock::unix_ms;
+use wk_base::clock::unix_ms_u64;
 use wk_telemetry::IntGauge;
 
 use crate::files::replace;
@@ -48,7 +48,7 @@ impl LastBackup {
     pub fn record(&self, created_at_ms: u64, bytes: u64) -> io::Result<()> {
         let mut newest = self.newest.lock();
         // If the recorded time is in the future, the clock was wrong. Then any new backup replaces the record.
-        let now_ms = u64::try_from(unix_ms()).unwrap_or(0);
+        let now_ms = unix_ms_u64();
         if created_at_ms < newest.0 && newest.0 <= now_ms {
             return Ok(());
         }

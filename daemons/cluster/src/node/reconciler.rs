@@ -11,10 +11,10 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::{StreamExt, stream};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::unix_ms;
 use wk_lifecycle::ServingLease;
 use wk_proto::peer::v1 as pb;
 use wk_raft::{Follower, Group, GroupError, Status};
-use wk_rpc::clock::unix_ms;
 use wk_store::abort_process;
 use wk_types::{NodeId, features};
 

@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use futures_util::{StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wk_base::clock::unix_ms;
 use wk_raft::{Group, GroupError, Groups, OpenError, StateMachine};
-use wk_rpc::clock::unix_ms;
 use wk_store::{DataDb, GroupId, StoreError};
 use wk_types::{Bucket, NodeId};
 

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use wk_base::clock::unix_ms;
 use wk_proto::peer::v1 as pb;
-use wk_rpc::clock::unix_ms;
 use wk_types::{NodeId, features};
 
 use super::Links;

@@ -17,10 +17,10 @@ use tokio::net::TcpStream;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::{millis, unix_ms};
 use wk_config::{HostPort, PeerNode, Secret};
 use wk_proto::peer::v1::{self as pb, Purpose};
 use wk_raft::{Groups, Network};
-use wk_rpc::clock::unix_ms;
 use wk_types::NodeId;
 
 use super::acceptor::accept_loop;
@@ -501,7 +501,7 @@ fn explain_connect_error(err: io::Error) -> io::Error {
 }
 
 pub(super) fn lease_ms(settings: &LinkSettings) -> u64 {
-    u64::try_from(settings.lease.as_millis()).unwrap_or(u64::MAX)
+    millis(settings.lease)
 }
 
 /// Sets timeouts that end the connection when the other machine acknowledges nothing for a while, for example because

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
+use wk_base::clock::{millis, millis_i64};
 use wk_proto::peer::v1 as pb;
 use wk_types::NodeId;
 
@@ -164,7 +165,7 @@ impl PeerTracker {
             .insert(node, PeerRecord { last_state: message, received_at: now, clock_offset_ms: 0, acked_at, restart });
         // Silent nodes are updated too, because our own clock may have jumped since their last message.
         for peer in self.peers.values_mut() {
-            let since_ms = i64::try_from(now.duration_since(peer.received_at).as_millis()).unwrap_or(0);
+            let since_ms = millis_i64(now.duration_since(peer.received_at));
             peer.clock_offset_ms = peer.last_state.unix_ms.saturating_add(since_ms).saturating_sub(unix_ms);
         }
         changed
@@ -197,7 +198,7 @@ impl PeerTracker {
 
     /// Announces in all further messages that this node will soon be away for this time.
     pub fn announce_absence(&mut self, duration: Duration) {
-        self.absence_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        self.absence_ms = millis(duration);
     }
 
     /// Whether all other nodes have confirmed a message that was sent after `since`. Nodes that have sent nothing for

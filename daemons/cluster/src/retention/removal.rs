@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use futures_util::future::try_join_all;
+use wk_base::clock::unix_ms;
 use wk_link::record::{EditInfo, Message, StoredMessage, encode_row, encode_with_original_hash};
 use wk_proto::cluster::v1 as pb;
-use wk_rpc::clock::unix_ms;
 use wk_store::{DataDb, StoreError};
 use wk_telemetry::CounterVec;
 use wk_types::features::{CHANGES, RETENTION};

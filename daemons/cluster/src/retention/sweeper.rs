@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
-use wk_rpc::clock::{monotonic_ms, unix_ms};
+use wk_base::clock::{monotonic_ms, unix_ms};
 use wk_store::{Cf, DataDb};
 use wk_telemetry::IntGauge;
 use wk_types::Bucket;

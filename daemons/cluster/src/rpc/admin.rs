@@ -7,6 +7,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response};
+use wk_base::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::admin_server::Admin;
 use wk_raft::Status;
@@ -124,7 +125,7 @@ fn replica_states(status: &Status, local_id: NodeId) -> Vec<pb::Copy> {
             None => (None, None),
             Some(follower) => (follower.matched_index, follower.since_last_ack),
         };
-        let silent_ms = silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX));
+        let silent_ms = silence.map(millis);
         pb::Copy { node: node.0.into(), votes: is_voter, has: matched_index, silent_ms }
     };
     let voters = status.voters.iter().map(|node| replica(*node, true));

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use wk_base::clock::unix_ms;
 use wk_link::record::{Message, encode_row, encode_with_original_hash, original_payload_hash};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
-use wk_rpc::clock::unix_ms;
 use wk_store::keys::{hash_payload, hash64};
 use wk_store::{DataDb, StoreError};
 use wk_types::features::{CHANGES, EDITS};

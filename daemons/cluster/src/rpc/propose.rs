@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_raft::{AppliedProposal, Group, ProposeError};
-use wk_rpc::clock::unix_ms;
 
 use super::Dispatcher;
 use crate::error::Refusal;

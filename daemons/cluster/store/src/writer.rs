@@ -24,6 +24,7 @@ use thread_priority::{
     RealtimeThreadSchedulePolicy, ThreadPriority, ThreadPriorityValue, ThreadSchedulePolicy,
     set_thread_priority_and_policy, thread_native_id,
 };
+use wk_base::clock::micros;
 
 use crate::error::StoreError;
 use crate::limits::{
@@ -390,17 +391,16 @@ impl Worker {
         let writes: Vec<&LogWrite> = items.iter().map(|item| &item.write).collect();
         let bytes: usize = writes.iter().map(|write| write.bytes()).sum();
         let (start, counters) = (Instant::now(), &self.shared.counters);
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         counters.write_start_micros.store(micros(start.duration_since(self.shared.started)).max(1), Ordering::Relaxed);
         let written = self.backend.write(&writes, Durability::Synced);
         counters.write_start_micros.store(0, Ordering::Relaxed);
         if let Err(error) = written {
             return Err((error, items));
         }
-        let micros = micros(start.elapsed());
+        let elapsed_us = micros(start.elapsed());
         counters.syncs.fetch_add(1, Ordering::Relaxed);
-        counters.sync_micros.fetch_add(micros, Ordering::Relaxed);
-        counters.sync_micros_max.fetch_max(micros, Ordering::Relaxed);
+        counters.sync_micros.fetch_add(elapsed_us, Ordering::Relaxed);
+        counters.sync_micros_max.fetch_max(elapsed_us, Ordering::Relaxed);
         counters.items.fetch_add(items.len() as u64, Ordering::Relaxed);
         counters.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         for done in items.into_iter().filter_map(|item| item.done) {

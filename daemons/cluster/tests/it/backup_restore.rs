@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tempfile::TempDir;
 use tonic::{Code, Status};
 use wk_backup::{CheckResult, Manifest, Reader, RestoreMarker};
+use wk_base::clock::unix_ms;
 use wk_cluster::backup::ExtraFiles;
 use wk_cluster::config::Config;
 use wk_cluster::node::restore::finish_restore;
@@ -17,7 +18,6 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::admin_client::AdminClient;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
-use wk_rpc::clock::unix_ms;
 use wk_store::{Cf, FaultInjector, IoPoint, Options, RaftDb};
 use wk_testkit::crash_copy::copy_as_if_killed;
 

@@ -9,12 +9,12 @@ use bytes::{Bytes, BytesMut};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use wk_base::clock::unix_ms;
 use wk_link::record::{ChannelBatch, Message, encode_message};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::data_client::DataClient;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
-use wk_rpc::clock::unix_ms;
 use wk_types::{ChannelType, IdGenerator, IdLease};
 
 /// Timeout for any step, long enough for a very busy machine.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
 use tokio::sync::watch;
+use wk_base::clock::unix_ms;
 use wk_cluster::channel::ChannelMachine;
 use wk_cluster::channel::command::{ChannelResult, SENDERS_VERSION, begin_append};
 use wk_cluster::channel::rows::ChannelRow;
@@ -19,7 +20,6 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
 use wk_raft::{ApplyContext, Entry, StateMachine};
-use wk_rpc::clock::unix_ms;
 use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, MetaTag, Options, RaftDb, keys};
 use wk_types::message_ids::{first_id, time_ms};
 use wk_types::{Bucket, NodeId};

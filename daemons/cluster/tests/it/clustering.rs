@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use tempfile::TempDir;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
+use wk_base::clock::unix_ms;
 use wk_cluster::config::{Config, PeerConfig};
 use wk_cluster::engine::{Engine, Stage};
 use wk_cluster::metrics::Metrics;
@@ -23,7 +24,6 @@ use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::node::v1::{self as node, Instance};
 use wk_proto::peer::v1::JoinRequest;
 use wk_raft::RaftOptions;
-use wk_rpc::clock::unix_ms;
 use wk_rpc::{Table, TableWatch};
 use wk_store::{Cf, DataDb, Direction, Options};
 use wk_types::message_ids::first_id;
@@ -461,7 +461,7 @@ async fn join_failure_explains_the_fix() {
         address: String::new(),
         born: 1,
         features: features::NEWEST,
-        unix_ms: wk_rpc::clock::unix_ms() - 60_000,
+        unix_ms: wk_base::clock::unix_ms() - 60_000,
         slot_groups: GROUPS.into(),
     };
     let reply = links.request_join(&format!("127.0.0.1:{first_port}"), request).await.unwrap();

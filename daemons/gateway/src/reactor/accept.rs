@@ -7,6 +7,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use wk_base::clock::millis;
 use wk_telemetry::LogRateLimiter;
 use wk_types::ConnId;
 
@@ -111,8 +112,7 @@ impl Reactor {
             listener.armed = false;
         }
         if self.accepting && should_back_off {
-            self.wheel
-                .insert(self.state.now_ms + u64::try_from(ACCEPT_BACKOFF.as_millis()).unwrap_or(100), ACCEPT_TIMER);
+            self.wheel.insert(self.state.now_ms + millis(ACCEPT_BACKOFF), ACCEPT_TIMER);
             return Ok(());
         }
         if self.accepting { self.arm_accepts() } else { self.report_accept_stopped() }

@@ -289,7 +289,7 @@ impl Conn {
 
     /// Writes a CONNACK that refuses the login.
     fn refuse_login(&mut self, connect: &Connect, id: Option<&Id>, reason: Reason, cx: &mut ConnContext<'_>) {
-        let time_diff = wk_rpc::clock::unix_ms().saturating_sub(connect.client_timestamp);
+        let time_diff = wk_base::clock::unix_ms().saturating_sub(connect.client_timestamp);
         let frame = refusal(self.json, self.version, id, reason, time_diff, cx.settings);
         cx.metrics.connack.add(frame.len());
         self.write_frame(&frame, cx);

@@ -27,7 +27,7 @@ use super::timer_wheel::TimerWheel;
 use super::{ReactorDeps, ws};
 use crate::limits::{HANDSHAKES_PER_ROUND, PROCESS_PAUSE_MS_MIN};
 use crate::messages::{CloseReason, Command, Event, Mailbox, MailboxMessage, Transport};
-use wk_rpc::clock::{monotonic_ms, monotonic_us};
+use wk_base::clock::{monotonic_ms, monotonic_us};
 use wk_telemetry::LocalHistogram;
 
 /// Key of the timer that resumes accepting after a backoff. It cannot collide with the key of a slot, which is below

@@ -4,6 +4,8 @@
 //! connection checks its real deadline, and inserts the key again if that deadline is later. So activity on a
 //! connection causes no work in the wheel.
 
+use wk_base::clock::millis;
+
 use crate::limits::TIMER_TICK;
 
 /// Number of slots, one per tick. A key that is due more than `SLOTS` ticks ahead stays in its slot for several
@@ -25,7 +27,7 @@ struct Entry {
 }
 
 fn tick_ms() -> u64 {
-    u64::try_from(TIMER_TICK.as_millis()).unwrap_or(1)
+    millis(TIMER_TICK)
 }
 
 fn slot_index(tick: u64) -> usize {

@@ -11,11 +11,11 @@ use std::process::ExitCode;
 
 use prost::Message as _;
 use tokio::time::Instant;
+use wk_base::clock::monotonic_us;
 use wk_lifecycle::{Context, Exit, Failure, OrExit, ReexecCommand, ReexecStep};
 use wk_link::ring::Window;
 use wk_link::{Peer, sender};
 use wk_proto::gateway::v1 as pb;
-use wk_rpc::clock::monotonic_us;
 
 use super::{Gateway, ServeState};
 use crate::config::Settings;

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
+use wk_base::clock::unix_ms;
 use wk_config::Reactor;
 use wk_gateway::config::Settings;
 use wk_gateway::messages::{
@@ -14,7 +15,6 @@ use wk_gateway::messages::{
 };
 use wk_gateway::metrics::Metrics;
 use wk_gateway::reactor::{ReactorDeps, Reactors, StartError};
-use wk_rpc::clock::unix_ms;
 use wk_rpc::{IdAllocator, IdSource};
 use wk_types::message_ids::first_id;
 use wk_types::{IdLease, NodeId, Reason};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use wk_base::clock::unix_ms;
 use wk_proto::plugin::v1 as pb;
-use wk_rpc::clock::unix_ms;
 
 use super::scanner::FileMeta;
 use crate::limits::{HEALTHY_AFTER, LINES_LOGGED_PER_S, OUTPUT_LINES_MAX};

@@ -94,7 +94,7 @@ pub(crate) async fn close_abandoned_streams(host: &Host) {
         }
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let offline_for = |stream_no: &str| {
-            host.registry().get(stream_no).and_then(|plugin| plugin.offline_for(wk_rpc::clock::unix_ms()))
+            host.registry().get(stream_no).and_then(|plugin| plugin.offline_for(wk_base::clock::unix_ms()))
         };
         for (stream_no, stream, reason) in host.streams().take_expired(Instant::now(), offline_for) {
             tracing::info!(plugin = stream.plugin, stream = stream_no, reason, "a stream was left open");

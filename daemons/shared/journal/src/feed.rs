@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
+use wk_base::clock::{millis, millis_i64};
 use wk_proto::cluster::v1 as pb;
 use wk_telemetry::LogRateLimiter;
 
@@ -162,7 +163,7 @@ impl Feed {
             group: self.group,
             after: self.read_index,
             limit: READ_ENTRIES_MAX,
-            wait_ms: u64::try_from(long_poll.as_millis()).unwrap_or(0).max(1),
+            wait_ms: millis(long_poll).max(1),
             changes: self.shared.consumer.wants_changes(),
             ..pb::JournalRequest::default()
         };
@@ -299,7 +300,7 @@ impl Feed {
     async fn skip_older_than(&mut self, failure: &Failure, retention: Duration) -> bool {
         let (journal, policy) = (self.shared.journal(), &self.shared.config.dead_letter_policy);
         let now_ms = journal.now_ms();
-        let cutoff_ms = now_ms.saturating_sub(i64::try_from(retention.as_millis()).unwrap_or(i64::MAX));
+        let cutoff_ms = now_ms.saturating_sub(millis_i64(retention));
         let Some((index, front)) =
             self.queue.front().filter(|(_, front)| front.timestamp_s.saturating_mul(1_000) < cutoff_ms)
         else {

@@ -1,7 +1,7 @@
 //! Interface to the journal.
 
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
-use wk_rpc::clock::unix_ms;
 use wk_rpc::{CallError, ClusterDataClient};
 
 /// Entries, cursors and dead letters. It is a trait so that tests can simulate failures.

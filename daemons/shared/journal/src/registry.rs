@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wk_base::clock::millis_i64;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 
@@ -145,7 +146,7 @@ impl Consumers {
         let registration = self.register(name).await?;
         let applied = self.journal.load_cursors(name).await?.applied;
         let retention = if self.journal.is_disk_low() { Duration::ZERO } else { retention };
-        let cutoff_ms = self.journal.now_ms().saturating_sub(i64::try_from(retention.as_millis()).unwrap_or(i64::MAX));
+        let cutoff_ms = self.journal.now_ms().saturating_sub(millis_i64(retention));
         let mut advanced = Vec::new();
         for ((group, start), end) in (0_u32..).zip(registration.start_indexes).zip(applied) {
             let index = seek::last_older_than(&*self.journal, group, start, end, cutoff_ms).await?;

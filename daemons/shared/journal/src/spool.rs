@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
+use wk_base::clock::unix_ms_u64;
 use wk_link::Kind;
 use wk_link::codec::{DecodeError, Reader, put_blob};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_rpc::clock::unix_ms;
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_types::{Incarnation, NodeId};
 
@@ -266,7 +266,7 @@ impl Spool {
 
     fn next_position(&self) -> RowPosition {
         let mut newest = self.newest_ms.lock();
-        *newest = (*newest).max(u64::try_from(unix_ms()).unwrap_or(0));
+        *newest = (*newest).max(unix_ms_u64());
         (*newest, self.writer_id | (self.row_counter.fetch_add(1, Ordering::Relaxed) & u64::from(u32::MAX)))
     }
 

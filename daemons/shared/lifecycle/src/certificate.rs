@@ -1,6 +1,6 @@
 //! TLS certificate of a daemon.
 
-use wk_rpc::clock::unix_s;
+use wk_base::clock::unix_s;
 use wk_tls::{CertFiles, CertProblem, Certificates};
 
 use crate::context::Context;

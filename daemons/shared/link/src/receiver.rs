@@ -14,8 +14,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wk_base::clock::monotonic_ms;
 use wk_proto::link::v1 as pb;
-use wk_rpc::clock::monotonic_ms;
 use wk_rpc::{RawHandler, Socket, Table, TableWatch};
 use wk_types::{Incarnation, InstanceName, NodeId, ProcessAddr};
 

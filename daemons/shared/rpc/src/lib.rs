@@ -10,7 +10,6 @@
 
 pub mod backoff;
 pub mod client;
-pub mod clock;
 pub mod dial;
 mod epochs;
 pub mod http;

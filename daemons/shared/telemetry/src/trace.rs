@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use nix::time::{ClockId, clock_gettime};
+use wk_base::clock::monotonic_us;
 use wk_types::{MessageId, Reason};
 
 /// Maximum number of messages with a record.
@@ -137,7 +137,7 @@ pub fn is_enabled() -> bool {
 #[inline]
 pub fn record(step: Step, id: MessageId) {
     if is_enabled() {
-        write(step, id, now_us(), |_| 0, false);
+        write(step, id, monotonic_us(), |_| 0, false);
     }
 }
 
@@ -145,7 +145,7 @@ pub fn record(step: Step, id: MessageId) {
 #[inline]
 pub fn record_response(step: Step, id: MessageId, reason: Reason) {
     if is_enabled() {
-        write(step, id, now_us(), |_| reason.0.into(), !reason.is_success());
+        write(step, id, monotonic_us(), |_| reason.0.into(), !reason.is_success());
     }
 }
 
@@ -153,7 +153,7 @@ pub fn record_response(step: Step, id: MessageId, reason: Reason) {
 #[inline]
 pub fn record_partial(step: Step, id: MessageId, value: u64) {
     if is_enabled() {
-        write(step, id, now_us(), |previous| previous.saturating_add(value), false);
+        write(step, id, monotonic_us(), |previous| previous.saturating_add(value), false);
     }
 }
 
@@ -178,7 +178,7 @@ pub fn refused_messages(id: MessageId) -> Vec<(MessageId, RefusedMessage)> {
 
 /// Returns the known steps of a message.
 pub fn entries(id: MessageId) -> Vec<Entry> {
-    let (id, now_us) = (id.cast_unsigned(), now_us());
+    let (id, now_us) = (id.cast_unsigned(), monotonic_us());
     let read = |table: &[Record]| {
         let events = table.get(table_index(id, table.len())).filter(|_| id != 0)?.read(id)?;
         let steps: Vec<Entry> = events.into_iter().filter(|event| *event != 0).map(decode_entry).collect();
@@ -224,11 +224,6 @@ fn write(step: Step, id: MessageId, now_us: u64, value: impl FnOnce(u64) -> u64,
     }
 }
 
-fn now_us() -> u64 {
-    // Every Linux has this clock.
-    clock_gettime(ClockId::CLOCK_MONOTONIC).map_or(0, |t| (t.tv_sec() * 1_000_000 + t.tv_nsec() / 1000).cast_unsigned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -266,7 +261,7 @@ mod tests {
 
     #[test]
     fn refused_and_slow_traces_survive_overwrite() {
-        let (now, zero) = (now_us(), |_| 0);
+        let (now, zero) = (monotonic_us(), |_| 0);
         write(Step::Checked, 700_001, now, |_| 13, true);
         write(Step::Dequeued, 800_001, now - 2 * SLOW_US, zero, false);
         write(Step::Decided, 800_001, now, |_| 1, false);

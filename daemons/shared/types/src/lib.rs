@@ -1,8 +1,7 @@
 //! Identifiers, buckets and limits that several processes share.
 //!
-//! This is the lowest layer of crates: it has no I/O, async code, clocks or randomness. Everything here is a value or a
-//! pure function, so every process computes the same owner, the same internal channel id and the same limits from the
-//! same input.
+//! This crate has no I/O, async code, clocks or randomness. Everything here is a value or a pure function, so every
+//! process computes the same owner, the same internal channel id and the same limits from the same input.
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 

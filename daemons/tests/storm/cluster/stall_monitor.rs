@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use wk_base::clock::micros;
+
 /// Interval at which the watching thread runs.
 const TICK: Duration = Duration::from_millis(5);
 
@@ -23,7 +25,7 @@ impl StallMonitor {
                 let started_at = Instant::now();
                 std::thread::park_timeout(TICK);
                 let delay = started_at.elapsed().saturating_sub(TICK);
-                longest_stall.fetch_max(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
+                longest_stall.fetch_max(micros(delay), Ordering::Relaxed);
             }
         });
         Self { longest_stall }

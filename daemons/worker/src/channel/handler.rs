@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 use hashbrown::HashSet;
+use wk_base::clock::millis;
 use wk_link::codec::DecodeError;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::Ticket;
@@ -24,7 +25,6 @@ use super::permissions::QueryContext;
 use super::pull::PullRequests;
 use super::registry::ChannelRegistry;
 use super::state::{DecidedMessage, Incoming, OutgoingMessage};
-use crate::clock::millis;
 use crate::fault::Bug;
 use crate::lookups::{DedupState, Lookups};
 use crate::origin::{Now, Origin, Sender};

@@ -6,6 +6,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
+use wk_base::clock::unix_ms;
 use wk_link::item::{Encoder, PersonRulesChanged};
 use wk_link::{Keep, Kind, LinkSet, Outgoing};
 use wk_proto::cluster::v1 as pb;
@@ -15,7 +16,6 @@ use wk_proto::worker::v1::{
     ChangeReply, ChangeRequest, ForgetReply, ForgetRequest, KickReply, KickRequest, LoginsReply, LoginsRequest,
     OnlineReply, OnlineRequest, QuitReply, QuitRequest, SetTokenReply, SetTokenRequest,
 };
-use wk_rpc::clock::unix_ms;
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
 use wk_rpc::{ClusterDataClient, TableWatch};

@@ -1,5 +1,6 @@
 //! Sends the queries of the user pool to the cluster, and handles the responses.
 
+use wk_base::clock::millis;
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
 use wk_proto::cluster::v1 as pb;
@@ -10,7 +11,6 @@ use wk_types::limits::SEND_DEADLINE;
 use super::cache::{RowKind, row_query};
 use super::handler::{DecodedItem, Output, UserQueue, UserWorker, WorkItem};
 use super::send;
-use crate::clock::millis;
 use crate::lookups::DedupState;
 use crate::origin::{Now, Origin};
 

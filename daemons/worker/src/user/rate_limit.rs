@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use hashbrown::HashMap;
+use wk_base::clock::{micros, millis};
 
 /// Size of a burst: a user may send the allowance for this much time at once. This is for clients that were offline and
 /// then send their whole queue.
@@ -38,8 +39,7 @@ impl RateLimiter {
     /// Counts a message that a gateway accepted at `accepted_ms`. Returns false if it exceeds the limit.
     pub fn try_acquire(&mut self, uid: &str, accepted_ms: u64) -> bool {
         let now_us = accepted_ms.saturating_mul(1000);
-        let burst_us =
-            u64::try_from(BURST_WINDOW.as_micros()).unwrap_or(u64::MAX).max(self.interval_us * BURST_MESSAGES_MIN);
+        let burst_us = micros(BURST_WINDOW).max(self.interval_us * BURST_MESSAGES_MIN);
         let used_until = self.used_until_us.get(uid).copied().unwrap_or(0).max(now_us) + self.interval_us;
         let fits = used_until - now_us <= burst_us;
         if fits {
@@ -54,7 +54,7 @@ impl RateLimiter {
         if now_ms < self.next_cleanup_ms {
             return;
         }
-        self.next_cleanup_ms = now_ms.saturating_add(u64::try_from(BURST_WINDOW.as_millis()).unwrap_or(u64::MAX));
+        self.next_cleanup_ms = now_ms.saturating_add(millis(BURST_WINDOW));
         self.used_until_us.retain(|_, used_until| *used_until > now_ms.saturating_mul(1000));
     }
 }

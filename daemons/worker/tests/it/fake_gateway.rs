@@ -8,6 +8,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use wk_base::clock::monotonic_ms;
 use wk_link::item::{Body as _, Connack, Connect, Encoder, FrameOut, Kick, Receipt, Send, Sendack, Session};
 use wk_link::ring::Window;
 use wk_link::sender::Ticket;
@@ -15,7 +16,6 @@ use wk_link::{
     Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent, Preamble,
 };
 use wk_rpc::TableWatch;
-use wk_rpc::clock::monotonic_ms;
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, DeviceFlag, DeviceLevel, NodeId, Pool, ProcessAddr, Reason};
 use wk_wire::crypto::{self, KeyPair, Salt, SessionKeys};
 use wk_wire::{Flags, Recv, SendRef, Setting, Version, decode_recv};

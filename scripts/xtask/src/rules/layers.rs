@@ -6,6 +6,7 @@ use crate::workspace::Metadata;
 /// Layers in ascending order. A crate may only use crates of lower layers. [`may_use`] has further limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Layer {
+    Base,
     Types,
     Contracts,
     Foundation,
@@ -20,6 +21,7 @@ enum Layer {
 
 /// Layer of each crate of the workspace.
 const CRATES: &[(&str, Layer)] = &[
+    ("wk-base", Layer::Base),
     ("wk-types", Layer::Types),
     ("wk-plugin", Layer::Types),
     ("wk-proto", Layer::Contracts),
@@ -99,7 +101,7 @@ fn check_dependency(dependent: &str, target: &str, dev: bool) -> Option<String> 
 
 fn may_use(dependent: &str, from: Layer, target: &str, to: Layer) -> bool {
     match from {
-        Layer::Types | Layer::Xtask => false,
+        Layer::Base | Layer::Types | Layer::Xtask => false,
         Layer::Contracts | Layer::Foundation => to < from,
         // The journal stores items of links.
         Layer::Framework => to < from || (dependent == "wk-journal" && target == "wk-link"),
@@ -133,6 +135,9 @@ mod tests {
             ("wk-store", "wk-raft", false, false),
             ("wk-config", "wk-rpc", false, false),
             ("wk-types", "wk-proto", false, false),
+            ("wk-rpc", "wk-base", false, true),
+            ("wk-base", "wk-types", false, false),
+            ("wk-plugin", "wk-base", false, false),
             ("wk-api", "wk-business", false, true),
             ("wk-gateway", "wk-business", false, false),
             ("wk-business", "wk-link", false, true),

@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
+use wk_base::clock::millis;
 
 use crate::cli::Output;
 use crate::humanize::{format_bytes, format_duration};
@@ -86,7 +87,7 @@ impl Drop for Progress {
 }
 
 fn format_line(done_bytes: u64, total_bytes: u64, elapsed: Duration) -> String {
-    let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
+    let elapsed_ms = millis(elapsed).max(1);
     let rate = done_bytes.saturating_mul(1000) / elapsed_ms;
     let remaining = total_bytes
         .saturating_sub(done_bytes)

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use wk_base::clock::micros;
 use wk_proto::supervisor::v1::PlanReply;
 use wk_types::{Daemon, InstanceName};
 
 use super::super::surge::surge_slot_names;
 use super::super::{Instance, ProcessTable, Request};
 use super::{StartEstimates, join_names, step};
-use crate::observe::timing::micros;
 
 /// Steps of the plan so far, and the time at which the next one begins.
 struct PlanBuilder<'a> {

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
+use wk_base::clock::millis;
 use wk_business::actions::Action;
 use wk_business::audit_log::AuditLog;
 use wk_business::text::rfc3339;
@@ -106,7 +107,7 @@ impl Webhooks for EndpointService {
         let (state, started) = (self.state_for(&name)?, Instant::now());
         // An empty list of events changes nothing at the backend, but tests the whole path to the backend.
         let result = state.endpoints.send(&name, MSG_NOTIFY, Bytes::from_static(b"[]"), false).await;
-        let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let elapsed_ms = millis(started.elapsed());
         let error = result.as_ref().err().map(|failure| failure.reason.clone()).unwrap_or_default();
         Ok(Response::new(pb::TestReply { taken: result.is_ok(), error, took_ms: elapsed_ms }))
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
+use wk_base::clock::{millis, unix_ms_u64};
 use wk_business::config::{self, Address};
 use wk_business::text::redact_url;
 use wk_config::events::{MSG_NOTIFY, MSG_OFFLINE, MSG_UPDATED, USER_ONLINE_STATUS};
@@ -12,7 +13,6 @@ use wk_journal::spool::Spool;
 use wk_journal::{Failure, FailureKind, Lag, Registration, Replay, Subscription, TaskScope};
 use wk_proto::api::v1 as pb;
 use wk_rpc::CallError;
-use wk_rpc::clock::unix_ms;
 
 use super::endpoint::Endpoint;
 use super::health_file::HealthFile;
@@ -98,7 +98,7 @@ impl RunningWebhooks {
                 let journal = Backlog { oldest_ms: oldest_message_ms, ..Backlog::default() };
                 let backlog =
                     self.notice_backlog(&running.endpoint).await.map_or(journal, |notices| notices.merge(journal));
-                let lag_ms = if backlog.oldest_ms == 0 { 0 } else { now_ms().saturating_sub(backlog.oldest_ms) };
+                let lag_ms = if backlog.oldest_ms == 0 { 0 } else { unix_ms_u64().saturating_sub(backlog.oldest_ms) };
                 self.ctx.gauges.lag_seconds.at(index).set(i64::try_from(lag_ms / 1_000).unwrap_or(i64::MAX));
                 // For 10 minutes after an upgrade from a release without dead letters this call is refused. The gauge
                 // then keeps its value.
@@ -144,7 +144,7 @@ impl RunningWebhooks {
         let (health, (requests, refused, refusal)) = (endpoint.health(), endpoint.recent_stats());
         let (state, error) = if health.failing_since_ms > 0 {
             (pb::EndpointState::Down, health.error)
-        } else if backlog.oldest_ms > 0 && backlog.oldest_ms + SLOW_LAG_MS < now_ms() {
+        } else if backlog.oldest_ms > 0 && backlog.oldest_ms + SLOW_LAG_MS < unix_ms_u64() {
             (pb::EndpointState::Slow, health.refusal)
         } else {
             (pb::EndpointState::Ok, refusal)
@@ -174,7 +174,7 @@ impl RunningWebhooks {
             notices: backlog.notices,
             oldest_ms: backlog.oldest_ms,
             replay: running.replay.progress().await,
-            keep_for_ms: u64::try_from(settings.retention.as_millis()).unwrap_or(0),
+            keep_for_ms: millis(settings.retention),
             ..pb::Endpoint::default()
         })
     }
@@ -195,7 +195,7 @@ fn start_replay(
     from_ms: u64,
     task_scope: &TaskScope,
 ) -> Subscription {
-    let replay_id = format!("{from_ms}/{}", now_ms());
+    let replay_id = format!("{from_ms}/{}", unix_ms_u64());
     let consumer = NotifyConsumer::new(Arc::clone(endpoint), Some(replay_id), ctx.metrics.clone());
     registration.start(consumer, ctx.replay_config(endpoint), task_scope)
 }
@@ -221,10 +221,6 @@ fn rejection(detail: &str) -> CallError {
 
 fn secs_to_ms(seconds: i64) -> u64 {
     u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000)
-}
-
-fn now_ms() -> u64 {
-    u64::try_from(unix_ms()).unwrap_or(0)
 }
 
 const NOT_SUBSCRIBED_ERROR: &str = "this endpoint does not want msg.notify or msg.updated";

@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use wk_base::clock::{millis, unix_ms_u64};
 use wk_business::config;
 use wk_business::metrics::ApiMetrics;
 use wk_config::events::DEFAULT_ENDPOINT;
 use wk_journal::{Failure, FailureKind};
 use wk_proto::api::v1::Delivery;
-use wk_rpc::clock::unix_ms;
 
 use super::sender::{self, Sender, SenderError, WebhookRequest};
 use crate::limits::{DELIVERY_HISTORY_MAX, WEBHOOK_GONE_THRESHOLD};
@@ -118,7 +118,7 @@ impl Endpoint {
     /// # Errors
     /// [`Failure`].
     pub async fn force_send(&self, request: &WebhookRequest<'_>) -> Result<(), Failure> {
-        let (at_ms, started) = (now_ms(), Instant::now());
+        let (at_ms, started) = (unix_ms_u64(), Instant::now());
         let mut is_unreachable = false;
         let result = self.sender.send(request).await.map_err(|err| {
             is_unreachable = err.is_unreachable();
@@ -135,7 +135,7 @@ impl Endpoint {
             at_ms,
             event: request.event.to_owned(),
             bytes: u64::try_from(request.body.len()).unwrap_or(u64::MAX),
-            took_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            took_ms: millis(started.elapsed()),
             error: result.as_ref().err().map(|failure| failure.reason.clone()).unwrap_or_default(),
             again: request.replay_id.is_some(),
         });
@@ -164,7 +164,7 @@ impl Endpoint {
     fn record_failure(&self, reason: &str, is_unreachable: bool) {
         let mut health = self.health.lock();
         if health.failing_since_ms == 0 {
-            health.failing_since_ms = now_ms();
+            health.failing_since_ms = unix_ms_u64();
         }
         reason.clone_into(&mut health.error);
         health.is_unreachable = is_unreachable;
@@ -188,7 +188,7 @@ impl Endpoint {
 
     /// Returns the number of recent requests, how many of them failed, and the latest error.
     pub(super) fn recent_stats(&self) -> (u32, u32, String) {
-        let (deliveries, since_ms) = (self.deliveries.lock(), now_ms().saturating_sub(RECENT_WINDOW_MS));
+        let (deliveries, since_ms) = (self.deliveries.lock(), unix_ms_u64().saturating_sub(RECENT_WINDOW_MS));
         let recent = || deliveries.iter().filter(|delivery| delivery.at_ms >= since_ms);
         let refused = || recent().filter(|delivery| !delivery.error.is_empty());
         let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
@@ -225,8 +225,4 @@ impl Endpoint {
     pub fn health(&self) -> Health {
         self.health.lock().clone()
     }
-}
-
-fn now_ms() -> u64 {
-    u64::try_from(unix_ms()).unwrap_or(0)
 }

@@ -8,9 +8,9 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
+use wk_base::clock::unix_ms;
 use wk_proto::wkhook::webhook_service_client::WebhookServiceClient;
 use wk_proto::wkhook::{EventReq, EventStatus};
-use wk_rpc::clock::unix_ms;
 
 use super::sender::{HttpSender, Sender, SenderError, WebhookRequest};
 use super::signature::Signer;

@@ -10,10 +10,10 @@ use reqwest::redirect::{Action, Attempt, Policy};
 use reqwest::{Client, ClientBuilder, Response, StatusCode, Url};
 use tokio::time::timeout;
 use tonic::Code;
+use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_business::config::{Address, Endpoint};
 use wk_config::events::DEFAULT_ENDPOINT;
 use wk_journal::{Failure, FailureKind};
-use wk_rpc::clock::unix_ms;
 
 use super::grpc::GrpcSender;
 use super::signature::Signer;
@@ -334,7 +334,7 @@ fn parse_retry_after(headers: &HeaderMap) -> Option<Duration> {
     if let Ok(seconds) = text.parse() {
         return Some(Duration::from_secs(seconds));
     }
-    let now = SystemTime::UNIX_EPOCH + Duration::from_millis(u64::try_from(unix_ms()).unwrap_or(0));
+    let now = SystemTime::UNIX_EPOCH + Duration::from_millis(unix_ms_u64());
     httpdate::parse_http_date(text).ok()?.duration_since(now).ok()
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 
+use wk_base::clock::{millis_i64, unix_ms};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_types::ChannelType;
@@ -10,7 +11,6 @@ use wk_types::ChannelType;
 use super::ChannelTarget;
 use crate::limits::{CHANGE_MEMBERS_MAX, LONG_LIST_MEMBERS, LONG_LIST_RETRY_WINDOW, SCAN_PAGE_MEMBERS};
 use crate::node::{Node, NodeError};
-use crate::text::unix_ms;
 
 impl ChannelTarget<'_> {
     /// Applies the commands in `commands`, then adds or removes the members, at most [`CHANGE_MEMBERS_MAX`] in each
@@ -51,7 +51,7 @@ impl ChannelTarget<'_> {
         list: pb::List,
         members: &[String],
     ) -> Result<HashSet<String>, NodeError> {
-        let since_ms = unix_ms().saturating_sub(i64::try_from(LONG_LIST_RETRY_WINDOW.as_millis()).unwrap_or(0));
+        let since_ms = unix_ms().saturating_sub(millis_i64(LONG_LIST_RETRY_WINDOW));
         let mut stored = HashSet::new();
         let mut has_other_members = false;
         let mut after = String::new();

@@ -1,6 +1,7 @@
 //! Lists of channels, and the replicas of a single channel.
 
 use prost::Message as _;
+use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_types::channel::base_id;
 use wk_types::limits::ID_BYTES_MAX;
@@ -18,7 +19,7 @@ use crate::error::{ApiError, INTERNAL, internal_error};
 use crate::history::channel_ref;
 use crate::limits::QUERIES_PER_LOOKUP;
 use crate::node::{Node, NodeError};
-use crate::text::{fnv1a64, format_duration, format_minute, rfc3339, unix_ms};
+use crate::text::{fnv1a64, format_duration, format_minute, rfc3339};
 
 /// Filter for a list of channels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
+use wk_base::clock::monotonic_ms;
 use wk_link::item::{Event, EventRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::{FINISH_KEY, MAIN_KEY, change_open_streams};
-use wk_rpc::clock::monotonic_ms;
 use wk_telemetry::LogRateLimiter;
 use wk_types::channel::internal_id;
 use wk_types::features::CHANGES;

@@ -3,7 +3,7 @@
 
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use wk_business::text::unix_ms;
+use wk_base::clock::{millis, unix_ms};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::alerts_server::{self, AlertsServer};
 
@@ -41,7 +41,7 @@ impl alerts_server::Alerts for Alerts {
     async fn test(&self, request: Request<pb::TestRequest>) -> Result<Response<pb::TestReply>, Status> {
         let (receiver, started) = (self.find_receiver(&request.into_inner().name)?, Instant::now());
         let result = self.0.send(receiver, &message::build_test_alert(&self.0.sender, unix_ms())).await;
-        let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let took_ms = millis(started.elapsed());
         Ok(Response::new(pb::TestReply { taken: result.is_ok(), error: result.unwrap_or_else(|err| err), took_ms }))
     }
 }

@@ -5,6 +5,7 @@ use axum::extract::{Request, State};
 use axum::http::header::{self, HeaderValue};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
+use wk_base::clock::millis;
 use wk_business::limits::{KNOWN_BROWSER_TTL, SESSION_TTL};
 use wk_business::operators::{ADMIN, Authenticator, Operator, Origin, SignInError};
 
@@ -95,7 +96,7 @@ pub(super) async fn sign_in(State(pages): State<Pages>, request: Request) -> Res
             Err(login_page_with_error(&pages, &request_info, name, request_info.t.wrong_credentials()))
         }
         Err(SignInError::RateLimited(wait)) => {
-            let ms = u64::try_from(wait.as_millis()).unwrap_or(0).max(10_000);
+            let ms = millis(wait).max(10_000);
             let mut response = login_page_with_error(
                 &pages,
                 &request_info,

@@ -2,10 +2,10 @@
 
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
+use wk_base::clock::unix_ms;
 use wk_business::connections::{self, ConnzQuery};
 use wk_business::dto::{ConnectionEnd, ConnectionList, LogSwitches, Status, Switches, Variables};
 use wk_business::error::{ApiError, Problem};
-use wk_business::text::unix_ms;
 use wk_business::varz::build;
 
 use super::query::{Query, lenient_count, lenient_number};

@@ -6,12 +6,12 @@ use axum::Extension;
 use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
+use wk_base::clock::unix_s;
 use wk_business::client_info::PeerAddr;
 use wk_business::dto::{LoggedIn, Login};
 use wk_business::error::{ApiError, Problem, json_response};
 use wk_business::node::gather;
 use wk_business::operators::SignInError;
-use wk_business::text::unix_ms;
 use wk_manager::charts::{self, ChartField};
 
 use super::query::{Query, lenient_number};
@@ -90,7 +90,7 @@ pub(super) async fn system_chart(State(api): State<Api>, query: Query) -> Handle
 }
 
 async fn chart(api: &Api, query: &Query, series: Vec<ChartField>) -> HandlerResult {
-    let now_s = u64::try_from(unix_ms()).unwrap_or(0) / 1000;
+    let now_s = unix_s();
     ok(&charts::query_chart(
         &api.config.monitoring.prometheus_url,
         series,

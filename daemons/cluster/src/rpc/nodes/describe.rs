@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use wk_base::clock::millis;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::node::v1::{Instance, State as InstanceState};
 use wk_proto::peer::v1::State;
@@ -107,7 +108,7 @@ pub(super) fn node_state(
         id: member.id.0.into(),
         address: if reported.address.is_empty() { member.address.to_string() } else { reported.address },
         whole: is_synced,
-        silent_ms: peer.silence.map(|silence| u64::try_from(silence.as_millis()).unwrap_or(u64::MAX)),
+        silent_ms: peer.silence.map(millis),
         clock_ms: peer.clock_offset_ms,
         version: reported.version,
         behind: lag_entries,

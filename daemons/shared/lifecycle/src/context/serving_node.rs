@@ -16,8 +16,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use tokio::time::sleep;
+use wk_base::clock::monotonic_ms;
 use wk_proto::peer::v1::Addresses;
-use wk_rpc::clock::monotonic_ms;
 use wk_types::Daemon;
 
 use super::Context;

@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
+use wk_base::clock::unix_ms;
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_server;
-use wk_rpc::clock::unix_ms;
 
 use super::{FileStates, ReplicatedFiles, file_state, spawn_on_thread};
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::MissedTickBehavior;
+use wk_base::clock::monotonic_ms;
 use wk_proto::link::v1 as pb;
 use wk_rpc::Row;
-use wk_rpc::clock::monotonic_ms;
 use wk_types::Incarnation;
 use wk_types::limits::LINK_STALL_TIMEOUT;
 

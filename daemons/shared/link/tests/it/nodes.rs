@@ -1,9 +1,9 @@
 //! Tests links to processes on other nodes.
 
+use wk_base::clock::monotonic_ms;
 use wk_link::ring::{Batch, Completion, Ring};
 use wk_proto::cluster::v1::{ClusterTable, Homes};
 use wk_proto::link::v1 as link;
-use wk_rpc::clock::monotonic_ms;
 use wk_types::NodeId;
 
 use super::raw_link::RawLink;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::sync::watch as channel;
 use tokio::task::JoinHandle;
+use wk_base::clock::millis;
 use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_proto::cluster::v1::{BehindRequest, ClusterTable, TableRequest};
 use wk_proto::node::v1 as pb;
@@ -239,7 +240,7 @@ impl TableWatch {
             reporter: self.shared.instance.clone(),
             instance: stalled.to_string(),
             incarnation,
-            stalled_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
+            stalled_ms: millis(duration),
         };
         let call = async {
             let channel = dial(self.shared.node_sock.clone()).await.map_err(|e| e.to_string())?;
@@ -253,7 +254,7 @@ impl TableWatch {
     /// Errors are only logged.
     pub async fn report_lag(&self, node: NodeId, duration: std::time::Duration) {
         let Some(cluster) = self.get().instance(CLUSTER_INSTANCE).map(|row| row.link_socket.clone()) else { return };
-        let behind_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        let behind_ms = millis(duration);
         let report = BehindRequest { instance: self.shared.instance.clone(), node: node.0.into(), behind_ms };
         let call = async {
             NodesClient::new(dial(cluster).await.map_err(|e| e.to_string())?)

@@ -2,6 +2,7 @@
 
 use hashbrown::{Equivalent, HashMap};
 use slab::Slab;
+use wk_base::clock::millis;
 use wk_link::Delivery;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
 use wk_proto::cluster::v1 as pb;
@@ -10,7 +11,6 @@ use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation};
 use super::completion::{CompletedMessage, StreamEnd};
 use super::save_queue::SaveQueue;
 use super::session::{EventItem, LoadState, Session, StoredStream};
-use crate::clock::millis;
 use crate::fault::Bug;
 use crate::limits::{STREAM_ENDED_TTL, STREAM_IDLE_TTL, STREAM_TEXTS_BYTES_MAX, STREAMS_MAX};
 use crate::origin::{Now, Origin, Sender};

@@ -5,13 +5,13 @@ use std::collections::VecDeque;
 
 use prost::Message;
 use slab::Slab;
+use wk_base::clock::millis;
 use wk_link::item::EventRefusal;
 use wk_proto::cluster::v1::Code;
 
 use super::completion::CompletedMessage;
 use super::handler::{Output, Streams};
 use super::session::Session;
-use crate::clock::millis;
 use crate::limits::{
     APPEND_RETRY_MAX_MS, APPEND_RETRY_MIN_MS, STREAM_ENDINGS_IN_FLIGHT, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_EVENTS_MAX,
     STREAM_SAVE_INTERVAL, STREAM_SAVES_IN_FLIGHT, STREAMS_PER_SAVE_MAX,

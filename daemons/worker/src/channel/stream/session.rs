@@ -5,6 +5,7 @@ mod pending_save;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use wk_base::clock::millis;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, Receivers};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::{MAIN_KEY, TIMEOUT_EVENT_PREFIX};
@@ -16,7 +17,6 @@ use self::pending_save::PendingSave;
 use super::event_data;
 use super::handler::Output;
 use super::state::{DELTA, KeyChange, StreamState};
-use crate::clock::millis;
 use crate::limits::STREAM_UNSAVED_MAX;
 use crate::origin::{Now, Origin, Sender};
 

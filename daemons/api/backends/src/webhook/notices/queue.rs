@@ -20,7 +20,6 @@ use wk_journal::spool::RowPosition;
 use wk_journal::suspect::RequestSeqs;
 use wk_link::Kind;
 use wk_link::item::{Body as _, OnlineNotice};
-use wk_rpc::clock::unix_ms;
 use wk_telemetry::LogRateLimiter;
 
 use super::batch::Batch;
@@ -537,12 +536,4 @@ impl NoticeQueue {
 
 fn notice_count(units: &[DeliveryUnit]) -> u64 {
     u64::try_from(units.iter().map(Vec::len).sum::<usize>()).unwrap_or(0)
-}
-
-fn now_ms() -> u64 {
-    u64::try_from(unix_ms()).unwrap_or(0)
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -65,7 +65,7 @@ impl NoticeStore for MemoryStore {
         checked.map_err(|err| WriteError { err, positions: Vec::new() })?;
         let mut positions = Vec::new();
         for row in rows {
-            let now = u64::try_from(wk_rpc::clock::unix_ms()).unwrap();
+            let now = wk_base::clock::unix_ms_u64();
             let position =
                 (now - self.age_ms.load(Ordering::Relaxed), self.next_row_id.fetch_add(1, Ordering::Relaxed));
             self.rows.lock().insert(position, row.to_vec());

@@ -6,6 +6,7 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use prost::Message as _;
 use tokio::time::timeout;
+use wk_base::clock::unix_ms;
 use wk_business::conversations::readers;
 use wk_business::dto::Reader;
 use wk_business::events::view::{fill_stream_state, stream_messages};
@@ -13,7 +14,6 @@ use wk_business::history;
 use wk_business::limits::PAGE_DEADLINE;
 use wk_business::node::{Node, NodeError};
 use wk_business::restrictions::Kind;
-use wk_business::text::unix_ms;
 use wk_proto::cluster::v1 as pb;
 
 use super::message_rows::{HistoryRow, Preview, history_rows};

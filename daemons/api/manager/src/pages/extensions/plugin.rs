@@ -3,11 +3,11 @@
 use askama::Template;
 use axum::extract::{Path, State};
 use axum::response::Response;
+use wk_base::clock::unix_ms;
 use wk_business::actions::Action;
 use wk_business::dto::{Json, UserPlugin};
 use wk_business::limits::{PAGE_DEADLINE, SCAN_PAGE_MEMBERS};
 use wk_business::plugins::{self as domain, bindings};
-use wk_business::text::unix_ms;
 use wk_proto::Binding;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::plugin::v1 as pb;

@@ -6,9 +6,9 @@ use axum::extract::{Path, State};
 use axum::response::Response;
 use tokio::time::Instant;
 use tonic::{Request, Status};
+use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_business::actions::Action;
 use wk_business::operators::rights::RESOURCE_NODE;
-use wk_business::text::unix_ms;
 use wk_config::events::{MSG_NOTIFY, MSG_UPDATED};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::webhooks_server::Webhooks as _;
@@ -283,7 +283,7 @@ async fn send_test_event(pages: &Pages, t: Lang, name: &str) -> Result<String, S
 
 async fn replay(pages: &Pages, t: Lang, name: &str, minutes: &str) -> Result<String, Status> {
     let minutes = minutes.parse().ok().filter(|minutes| REPLAY_MINUTES.contains(minutes)).unwrap_or(REPLAY_MINUTES[0]);
-    let now_ms = u64::try_from(unix_ms()).unwrap_or(0);
+    let now_ms = unix_ms_u64();
     let request = pb::ReplayRequest { name: name.to_owned(), from_ms: now_ms.saturating_sub(minutes * 60_000) };
     let from_ms = pages.webhooks.replay(Request::new(request)).await?.into_inner().from_ms;
     // The journal may begin later than the requested time.

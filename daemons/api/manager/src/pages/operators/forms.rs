@@ -2,6 +2,7 @@
 
 use axum::extract::State;
 use axum::response::Response;
+use wk_base::clock::millis;
 use wk_business::actions::Action;
 use wk_business::operators::manage::{is_valid_name, is_valid_password};
 use wk_business::operators::rights::{RESOURCE_NODE, RESOURCE_OPERATORS, RESOURCE_USERS};
@@ -162,7 +163,7 @@ pub(super) async fn change_password(State(pages): State<Pages>, form: PostedForm
         Ok(()) => {}
         Err(SignInError::InvalidCredentials) => return reopen_dialog(&form, "password", t.password_wrong()),
         Err(SignInError::RateLimited(wait)) => {
-            let ms = u64::try_from(wait.as_millis()).unwrap_or(0).max(10_000);
+            let ms = millis(wait).max(10_000);
             return reopen_dialog(&form, "password", &t.password_throttled(t.duration(ms)));
         }
     }

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use futures_util::future::{join, join3};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
+use wk_base::clock::{millis_i64, unix_ms};
 use wk_business::limits::PAGE_DEADLINE;
-use wk_business::text::unix_ms;
 use wk_config::OnTimeout;
 use wk_proto::cluster::v1::NodesReply;
 use wk_proto::node::v1::State;
@@ -212,7 +212,7 @@ impl StateCache {
     async fn get_with(&self, pages: &Pages, mut supervisor: Supervisor, force_refresh: bool) -> NodeSnapshot {
         let started = Instant::now();
         let mut cached = self.snapshot.lock().await;
-        let sample_ms = i64::try_from(HISTORY_INTERVAL.as_millis()).unwrap_or(i64::MAX);
+        let sample_ms = millis_i64(HISTORY_INTERVAL);
         let (now_ms, node_table) = (unix_ms().div_euclid(sample_ms) * sample_ms, pages.node_table.get());
         // A new sample begins when new metrics arrive. If none arrive, it begins a little later.
         let is_due =

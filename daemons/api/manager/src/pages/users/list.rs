@@ -4,8 +4,8 @@ use askama::Template;
 use axum::response::Response;
 use futures_util::future::OptionFuture;
 use tokio::join;
+use wk_base::clock::unix_ms;
 use wk_business::node::monitor::Monitor;
-use wk_business::text::unix_ms;
 use wk_proto::worker::v1::LoginsRequest;
 
 use super::connected::{self, ConnectedUser};

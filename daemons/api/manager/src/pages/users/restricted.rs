@@ -3,10 +3,10 @@
 use askama::Template;
 use axum::response::Response;
 use tokio::time::timeout;
+use wk_base::clock::unix_ms;
 use wk_business::limits::PAGE_DEADLINE;
 use wk_business::node::NodeError;
 use wk_business::restrictions::{self, ActiveRestriction, Kind};
-use wk_business::text::unix_ms;
 use wk_types::ChannelType;
 
 use super::{Lang, PageContext, Pages, path, texts, user_url};

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use wk_base::clock::micros;
 use wk_business::limits::CLIENT_REQUEST_BURST;
 
 use crate::limits::{CLIENT_REQUEST_INTERVAL, RATE_LIMIT_COUNTERS};
@@ -59,7 +60,6 @@ impl RateLimiter {
 
     /// Value of a counter after one more request. `None`: the request is refused.
     fn advance(&self, counter_us: u64, now: Duration) -> Option<u64> {
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         Some(counter_us.max(micros(now)) + micros(self.interval))
             .filter(|counter| *counter <= micros(now + self.interval * self.burst))
     }

@@ -118,7 +118,7 @@ async fn long_member_list_is_rejected_early_or_resumed() {
         });
         members.sum::<usize>()
     };
-    for (added_at_ms, skipped) in [(1500, 0), (wk_business::text::unix_ms(), 2)] {
+    for (added_at_ms, skipped) in [(1500, 0), (wk_base::clock::unix_ms(), 2)] {
         test_server.fake.members_added_ms.store(added_at_ms, Ordering::Relaxed);
         assert_eq!(
             test_server.post("/channel/subscriber_add", &body(limits::LONG_LIST_MEMBERS + 1)).await,

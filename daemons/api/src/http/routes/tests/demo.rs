@@ -139,7 +139,7 @@ async fn failed_sessions_are_cleaned_up() {
         assert!(visitor.request(Method::POST, "/chatdemo/session", &[]).await.0 >= 400);
     }
     visitor.fake.should_fail.store(false, Ordering::Relaxed);
-    visitor.demo.remove_expired(wk_business::text::unix_ms() / 1000).await;
+    visitor.demo.remove_expired(wk_base::clock::unix_ms() / 1000).await;
     visitor.create_session().await;
 }
 

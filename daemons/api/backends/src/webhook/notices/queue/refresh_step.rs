@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
+use wk_base::clock::unix_ms;
 use wk_link::Kind;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
-use wk_rpc::clock::unix_ms;
 
 use super::NoticeQueue;
 use crate::webhook::notices::batch::Batch;

@@ -6,12 +6,13 @@ use std::collections::hash_map::Entry;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
+use wk_base::clock::{millis, unix_ms_u64};
 use wk_journal::limits::BACKLOG_AGE_MIN;
 use wk_journal::spool::{Item, Row, RowPage, RowPosition, WriteError, split_into_rows};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
 
-use super::{AbandonedUnit, FAILURE_LOG_LIMIT, NoticeQueue, millis, now_ms};
+use super::{AbandonedUnit, FAILURE_LOG_LIMIT, NoticeQueue};
 use crate::limits::{SPOOL_AGE_MAX, SPOOL_BYTES_MAX, SPOOL_PAGE_ROWS, UNSPOOLED_BYTES_MAX};
 use crate::webhook::notices::requests::{EncodeResult, Notice, Owner};
 
@@ -144,7 +145,7 @@ impl NoticeQueue {
             .notices
             .iter()
             .find_map(|notice| if let Owner::Spool((time, _)) = notice.owner { Some(time) } else { None });
-        let (time_ms, given_up_ms) = (spooled_ms.unwrap_or_else(now_ms), now_ms());
+        let (time_ms, given_up_ms) = (spooled_ms.unwrap_or_else(unix_ms_u64), unix_ms_u64());
         let dead_letter = |body: Bytes| {
             // The key is derived from the event, so that storing it again after a crash is idempotent.
             let body_hash = digest(&SHA256, &body).as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes);
@@ -187,7 +188,7 @@ impl NoticeQueue {
     /// Removes rows that are too old, and the oldest rows if the spool exceeds its size limit. While the disk is nearly
     /// full, each call shrinks the spool by a tenth, but keeps rows younger than `BACKLOG_AGE_MIN`.
     pub(super) async fn evict(&mut self) {
-        let backlog_cutoff_ms = now_ms().saturating_sub(millis(BACKLOG_AGE_MIN));
+        let backlog_cutoff_ms = unix_ms_u64().saturating_sub(millis(BACKLOG_AGE_MIN));
         let mut bytes_max = None;
         let mut lost = 0;
         while Instant::now() >= self.store_retry_at {
@@ -233,7 +234,8 @@ impl NoticeQueue {
     /// be wrong.
     async fn fetch_oldest(&mut self, after: Option<RowPosition>, limit: u32) -> Result<RowPage, CallError> {
         let page = self.store.read_oldest(after, limit).await?;
-        self.expiry_cutoff_ms = if page.clocks_differ { 0 } else { now_ms().saturating_sub(millis(SPOOL_AGE_MAX)) };
+        self.expiry_cutoff_ms =
+            if page.clocks_differ { 0 } else { unix_ms_u64().saturating_sub(millis(SPOOL_AGE_MAX)) };
         Ok(page)
     }
 

@@ -1,0 +1,7 @@
+//! Utilities for all programs: clocks, backoff, atomic files, error texts.
+//!
+//! Not included: async code, logging, and anything that is specific to messaging (crate `wk-types`).
+
+#![warn(missing_docs, clippy::missing_errors_doc)]
+
+pub mod clock;

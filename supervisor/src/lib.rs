@@ -19,7 +19,6 @@ pub mod control;
 pub mod early_stop;
 pub mod engine;
 pub mod error_chain;
-mod files;
 mod hash;
 pub mod metrics;
 pub mod node_dirs;

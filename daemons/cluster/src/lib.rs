@@ -31,7 +31,6 @@ pub mod config;
 pub mod engine;
 pub mod error;
 pub mod fault;
-mod files;
 mod health_report;
 pub mod ids;
 pub mod limits;

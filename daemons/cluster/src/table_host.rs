@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_lifecycle::Context;
 use wk_node::EpochFile;
 use wk_proto::node::v1 as pb;
@@ -314,7 +315,11 @@ impl State {
             }
             changed
         });
-        if changed && let Err(err) = save_atomically(&self.table_file, &self.table_tx.borrow().encode_to_vec()) {
+        // Not synced, because the table means nothing after a reboot.
+        if changed
+            && let Err(err) =
+                file::replace_unsynced(&self.table_file, MODE_DEFAULT, self.table_tx.borrow().encode_to_vec())
+        {
             tracing::warn!(%err, path = %self.table_file.display(), "node table cannot be saved for the next process");
         }
     }
@@ -327,12 +332,6 @@ impl State {
             drop(fs::remove_file(&self.table_file));
         }
     }
-}
-
-fn save_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    fs::write(&temp_path, bytes)?;
-    fs::rename(temp_path, path)
 }
 
 type TableStream = std::pin::Pin<Box<dyn Stream<Item = Result<pb::Table, Status>> + Send>>;

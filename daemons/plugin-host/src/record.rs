@@ -1,13 +1,13 @@
 //! A *record* has the stored data of a plugin, including its configuration. It is kept even while the plugin is not
 //! running, as a JSON file in the data folder. Each node has its own records.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
+use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_proto::wkplugin as kit;
 
 use crate::limits::PLUGIN_NO_BYTES_MAX;
@@ -143,20 +143,16 @@ impl RecordStore {
 
     /// Replaces a record atomically, and syncs it to disk.
     pub(crate) fn save(&self, record: &PluginRecord) -> io::Result<()> {
-        // The temporary name begins with a dot, so it cannot collide with a `plugin_no`.
-        let (path, temp_path) = (self.path(&record.no), self.folder.join(format!(".{}.tmp", record.no)));
         // Only this user may read the file, because it may contain passwords.
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-        file.write_all(&serde_json::to_vec_pretty(record)?)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, &path)?;
-        File::open(&self.folder)?.sync_all()
+        file::replace(&self.path(&record.no), MODE_PRIVATE, serde_json::to_vec_pretty(record)?)
     }
 
     /// Removes a plugin's record, but leaves a marker file until [`Self::finish_removal`] is called. So the plugin's
     /// data in the cluster is removed even if the host crashes first.
     pub(crate) fn remove(&self, plugin_no: &str) -> io::Result<()> {
-        self.sync_folder(fs::rename(self.path(plugin_no), self.removed_marker_path(plugin_no)))
+        // The record may have been renamed before a crash.
+        ignore_not_found(fs::rename(self.path(plugin_no), self.removed_marker_path(plugin_no)))?;
+        file::sync_folder(&self.folder)
     }
 
     /// Returns the removed plugins (`plugin_no`) that may still have data in the cluster.
@@ -171,16 +167,7 @@ impl RecordStore {
 
     /// Records that the cluster no longer has data of a removed plugin.
     pub(crate) fn finish_removal(&self, plugin_no: &str) -> io::Result<()> {
-        self.sync_folder(fs::remove_file(self.removed_marker_path(plugin_no)))
-    }
-
-    /// Syncs the folder after a file operation. "Not found" counts as success, because the operation may have been done
-    /// before a crash.
-    fn sync_folder(&self, result: io::Result<()>) -> io::Result<()> {
-        match result {
-            Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
-            _ => File::open(&self.folder)?.sync_all(),
-        }
+        file::remove(&self.removed_marker_path(plugin_no))
     }
 
     fn removed_marker_path(&self, plugin_no: &str) -> PathBuf {

@@ -9,10 +9,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use wk_base::file::ignore_not_found;
 use wk_config::DaemonPolicy;
 use wk_types::InstanceName;
 
-use crate::files::ignore_not_found;
 use crate::resource_limits::CGROUP_EMPTY_TIMEOUT;
 
 mod delegation;

@@ -17,10 +17,10 @@ use socket2::{Domain, SockAddr, Type};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval};
+use wk_base::file::ignore_not_found;
 
 use crate::config::Config;
 use crate::engine::Command;
-use crate::files::ignore_not_found;
 use crate::node_dirs::NodeDirs;
 use crate::resource_limits::{ACCEPT_ERROR_BACKOFF, CONTROL_BACKLOG, SOCKET_CHECK_INTERVAL};
 

@@ -6,10 +6,10 @@ use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
+use wk_base::file::ignore_not_found;
 use wk_config::Env;
 
 use crate::config::{Config, LoadError};
-use crate::files::ignore_not_found;
 
 /// Folder against which daemons of the first release resolved relative paths.
 ///

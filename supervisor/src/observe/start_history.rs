@@ -5,7 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::files::replace_atomically;
+use wk_base::file;
+
 use crate::observe::timing::StartTiming;
 use crate::resource_limits::START_HISTORY_MAX;
 
@@ -48,9 +49,9 @@ pub fn load(path: &Path) -> Vec<StartTiming> {
     starts
 }
 
-/// Replaces the file.
+/// Replaces the file. It is synced, because the estimates are needed after a reboot too.
 fn save(path: &Path, starts: &[StartTiming]) -> io::Result<()> {
-    replace_atomically(path, 0o644, &serde_json::to_vec(starts)?)
+    file::replace(path, 0o644, serde_json::to_vec(starts)?)
 }
 
 #[cfg(test)]

@@ -11,11 +11,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_config::Env;
 
 use crate::config::{Config, ConfigSource, LoadError};
 use crate::config_diff::pinned_values;
-use crate::files::{ignore_not_found, replace_atomically};
 use crate::hash::fnv1a;
 use crate::node_dirs::NodeDirs;
 use crate::takeover::marker::MarkerScan;
@@ -71,14 +71,14 @@ impl ConfigOrigin {
     }
 }
 
-/// Saves the present configuration.
+/// Saves the present configuration. The file is not synced, because it means nothing after a reboot.
 pub fn save(config: &Config) -> io::Result<()> {
     let saved = LastConfig {
         origin: ConfigOrigin::new(&config.source, &config.env),
         json: config.json.clone(),
         folder: config.env.working_dir().map(Into::into),
     };
-    replace_atomically(&config.runtime_dir.join(FILE_NAME), 0o600, &serde_json::to_vec(&saved)?)
+    file::replace_unsynced(&config.runtime_dir.join(FILE_NAME), MODE_PRIVATE, serde_json::to_vec(&saved)?)
 }
 
 /// Removes the saved configuration, when no daemons are left.

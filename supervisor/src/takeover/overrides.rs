@@ -2,15 +2,15 @@
 //! equals the configured size, or when the configured size changes.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::io;
+use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_types::Daemon;
 
 use crate::config::Config;
-use crate::files::ignore_not_found;
 use crate::resource_limits::SLOTS_MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl Overrides {
         self.entries.iter().filter_map(valid).collect()
     }
 
-    /// Writes the file if anything has changed. Removes it if no size is overridden.
+    /// Writes the file if anything has changed. Removes it if no size is overridden. Both survive a power failure.
     pub fn save(&mut self, slots: &BTreeMap<Daemon, u16>, configured: &BTreeMap<Daemon, u16>) -> io::Result<()> {
         let entry = |(daemon, slots): (&Daemon, &u16)| {
             let configured = configured.get(daemon).copied().unwrap_or(1);
@@ -64,22 +64,13 @@ impl Overrides {
             return Ok(());
         }
         if current.is_empty() {
-            ignore_not_found(fs::remove_file(&self.path))?;
+            file::remove(&self.path)?;
         } else {
-            replace_durably(&self.path, serde_json::to_string(&current)?.as_bytes())?;
+            file::replace(&self.path, MODE_DEFAULT, serde_json::to_vec(&current)?)?;
         }
         self.entries = current;
         Ok(())
     }
-}
-
-/// Replaces the file and syncs it, so that it survives a power failure.
-fn replace_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    let mut file = File::create(&temp_path)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)
 }
 
 #[cfg(test)]

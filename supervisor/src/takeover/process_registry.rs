@@ -10,9 +10,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_types::InstanceName;
 
-use crate::files::{ignore_not_found, replace_atomically};
 use crate::hash::fnv1a;
 use crate::table::{DesiredState, Instance};
 use crate::takeover::marker::Marker;
@@ -226,7 +226,8 @@ impl ProcessRegistry {
     }
 
     fn write(&mut self) -> io::Result<()> {
-        let result = replace_atomically(&self.path, 0o600, self.text()?.as_bytes());
+        // Not synced: the event loop writes the file often, and it means nothing after a reboot.
+        let result = file::replace_unsynced(&self.path, MODE_PRIVATE, self.text()?);
         self.is_written = result.is_ok();
         result
     }

@@ -1,12 +1,12 @@
 //! Small JSON files that the next process of the api reads. Only the user of the node can read them.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::fs;
+use std::io;
 use std::path::Path;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use wk_base::file::{self, MODE_PRIVATE};
 
 /// Reads the value that the previous process wrote. `None`: there is no file, or it cannot be read.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
@@ -22,12 +22,6 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Replaces the file.
 pub fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
-    let folder = path.parent().unwrap_or(Path::new("."));
-    fs::create_dir_all(folder)?;
-    let temp_path = path.with_extension("new");
-    let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temp_path)?;
-    file.write_all(&serde_json::to_vec(value)?)?;
-    file.sync_all()?;
-    fs::rename(temp_path, path)?;
-    File::open(folder)?.sync_all()
+    fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
+    file::replace(path, MODE_PRIVATE, serde_json::to_vec(value)?)
 }

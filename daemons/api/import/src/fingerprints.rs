@@ -4,12 +4,12 @@
 //! The file is a list of records: 8 bytes for the key and 8 bytes for the content. The last record of each key counts.
 
 use std::collections::HashMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use parking_lot::Mutex;
+use wk_base::file::{AtomicFile, MODE_PRIVATE};
 use wk_types::hash::hash_payload;
 
 const RECORD_BYTES: usize = 16;
@@ -56,13 +56,12 @@ impl Fingerprints {
         let by_key: HashMap<u64, u64> =
             bytes.chunks_exact(RECORD_BYTES).map(|record| (read_u64(record, 0), read_u64(record, 8))).collect();
         // Rewrite the file without replaced records, and without a partial record at its end.
-        let temp_path = path.with_extension("new");
-        let mut file = OpenOptions::new().create(true).write(true).truncate(true).mode(0o600).open(&temp_path)?;
+        let replacement = AtomicFile::create(&path, MODE_PRIVATE)?;
+        let mut file = replacement.as_file().try_clone()?;
         let records: Vec<u8> =
             by_key.iter().flat_map(|(key_hash, content_hash)| encode_record(*key_hash, *content_hash)).collect();
         file.write_all(&records)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, &path)?;
+        replacement.commit()?;
         Ok(Self { by_key: Mutex::new(by_key), unflushed: Mutex::default(), file })
     }
 
@@ -99,6 +98,8 @@ fn encode_record(key_hash: u64, content_hash: u64) -> [u8; RECORD_BYTES] {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use parking_lot::Mutex;
+use wk_base::file::{self, MODE_DEFAULT};
 
 use crate::limits::{
     DEMO_RATE_WINDOW, DEMO_SESSION_TTL_S, DEMO_SESSIONS_MAX, DEMO_VISITOR_SESSIONS_MAX, DEMO_WINDOW_REQUESTS_MAX,
@@ -166,11 +167,7 @@ impl Sessions {
                 sessions.iter().map(|(id, sessions)| format!("{id} {}\n", sessions.created_at_s)).collect::<String>(),
             )
         };
-        let temp_path = self.file.with_extension("new");
-        let mut file = File::create(&temp_path)?;
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        fs::rename(temp_path, &self.file)?;
+        file::replace(&self.file, MODE_DEFAULT, text)?;
         Ok(result)
     }
 

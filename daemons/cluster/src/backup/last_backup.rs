@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use wk_base::clock::unix_ms_u64;
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_telemetry::IntGauge;
-
-use crate::files::replace;
 
 /// Name of the file in the folder of this daemon. It contains the time and the size of the backup.
 const FILE_NAME: &str = "backed-up";
@@ -53,7 +52,7 @@ impl LastBackup {
             return Ok(());
         }
         *newest = (created_at_ms, bytes);
-        let written = replace(&self.path, &format!("{created_at_ms} {bytes}\n"));
+        let written = file::replace(&self.path, MODE_DEFAULT, format!("{created_at_ms} {bytes}\n"));
         drop(newest);
         self.update_gauge();
         written

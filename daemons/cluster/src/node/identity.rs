@@ -5,9 +5,8 @@ use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_types::NodeId;
-
-use crate::files::replace;
 
 const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
@@ -170,7 +169,7 @@ impl Identity {
         let header = if self.joined { JOINED_HEADER } else { HEADER };
         let text =
             format!("{header}\ncluster {}\nnode {}\nincarnation {}\n", self.cluster_id, self.node, self.incarnation);
-        replace(&path, &text).map_err(io_error("write", &path))
+        file::replace(&path, MODE_DEFAULT, text).map_err(io_error("write", &path))
     }
 
     fn parse(text: &str) -> Option<Self> {

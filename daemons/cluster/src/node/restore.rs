@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use wk_backup::RestoreMarker;
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_raft::RestoredGroup;
 use wk_store::keys::{self, SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, Durability, GroupId, LogBackend, LogWrite, Options, RaftDb, StoreError};
@@ -23,7 +24,6 @@ use crate::channel::restore_gap::{Restore, Restores};
 use crate::channel::rows::{CursorsRow, decode_number, encode_number};
 use crate::config::Config;
 use crate::engine::OpenError;
-use crate::files::{remove, replace};
 use crate::ids::recovery;
 use crate::retention::safeguards::next_message_time;
 use crate::shard::spool;
@@ -118,9 +118,9 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
     log.write(&log_writes.iter().collect::<Vec<_>>(), Durability::Synced).map_err(OpenError::Read)?;
     recovery::raise_ceiling(&log, marker.id_time_max_ms, 0, now_ms).map_err(OpenError::Read)?;
     drop(log);
-    remove(&marker_path).map_err(io_error("remove", &marker_path))?;
+    file::remove(&marker_path).map_err(io_error("remove", &marker_path))?;
     let owner_file = config.raft_folder.join(LOG_OWNER_FILE);
-    remove(&owner_file).map_err(io_error("remove", &owner_file))?;
+    file::remove(&owner_file).map_err(io_error("remove", &owner_file))?;
     tracing::info!(
         moment = format_time(backup_ms),
         before = marker.cluster,
@@ -149,7 +149,9 @@ fn claim_log(folder: &Path, cluster_id: &str) -> Result<(), RestoreError> {
     if folder.join("CURRENT").exists() {
         return Err(RestoreError::ForeignLog { folder: folder.to_owned() });
     }
-    fs::create_dir_all(folder).and_then(|()| replace(&owner_file, cluster_id)).map_err(io_error("write", &owner_file))
+    fs::create_dir_all(folder)
+        .and_then(|()| file::replace(&owner_file, MODE_DEFAULT, cluster_id))
+        .map_err(io_error("write", &owner_file))
 }
 
 /// Changes the database so that it belongs to this node alone. Returns the first log entries of its groups.

@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_proto::peer::v1::Purpose;
 use wk_rpc::backoff::Backoff;
 use wk_types::NodeId;
@@ -18,7 +19,6 @@ use super::client;
 use super::handshake::HandshakeError;
 use super::links::{HandshakeLock, LinkSettings, Shared};
 use super::tls::PeerStream;
-use crate::files::replace;
 use crate::limits::NEXT_ADDRESS_DELAY;
 
 /// Starts dialling new members, and stops dialling removed ones. Never returns.
@@ -176,7 +176,7 @@ pub(super) async fn persist_address_book(shared: &Shared) {
             continue;
         }
         let (path, content) = (file.clone(), text.clone());
-        match spawn_blocking(move || replace(&path, &content)).await {
+        match spawn_blocking(move || file::replace(&path, MODE_DEFAULT, content)).await {
             Ok(Ok(())) => saved_text = text,
             failure => tracing::debug!(?failure, "addresses of other nodes are not kept"),
         }

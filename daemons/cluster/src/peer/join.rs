@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use wk_base::clock::unix_ms;
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_proto::peer::v1 as pb;
 use wk_types::{NodeId, features};
 
 use super::Links;
 use crate::config::Config;
-use crate::files::replace;
 use crate::limits::{JOIN_RETRY_DELAY, WAIT_REPORT_INTERVAL};
 
 /// File with a random number, used until the data folder has an identity. The cluster recognizes a node by this number
@@ -136,7 +136,7 @@ fn load_or_create_nonce(folder: &Path) -> Result<u64, JoinError> {
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(std::io::Error::other)?;
     let nonce = u64::from_le_bytes(random).max(1);
-    replace(&path, &nonce.to_string())?;
+    file::replace(&path, MODE_DEFAULT, nonce.to_string())?;
     Ok(nonce)
 }
 

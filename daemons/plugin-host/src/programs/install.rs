@@ -1,6 +1,6 @@
 //! Downloads programs of plugins.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use reqwest::redirect::{Action, Attempt, Policy};
 use reqwest::{Client, ClientBuilder, NoProxy, Proxy, StatusCode, Url};
 use ring::digest::{Context, SHA256};
+use wk_base::file::{AtomicFile, MODE_DEFAULT};
 
 use super::scanner::{PROGRAM_EXTENSION, host_platform};
 use crate::limits::{INSTALL_CONNECT_TIMEOUT, INSTALL_REDIRECTS_MAX, INSTALL_TIMEOUT, PROGRAM_BYTES_MAX};
@@ -129,19 +130,6 @@ pub(crate) async fn install(
     folder: &Path,
     env: &[(String, String)],
 ) -> Result<(), InstallError> {
-    // Each download has its own temporary file, because the same program may be downloaded twice at the same time.
-    let temp_path = folder.join(format!(".{}.{}.tmp", source.name, NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)));
-    let result = download(source, &temp_path, env).await;
-    if result.is_err() {
-        // The error is ignored: there may be no temporary file.
-        fs::remove_file(&temp_path).ok();
-    }
-    result?;
-    fs::rename(&temp_path, folder.join(&source.name))?;
-    Ok(())
-}
-
-async fn download(source: &ProgramSource, temp_path: &Path, env: &[(String, String)]) -> Result<(), InstallError> {
     let mode = proxy_for(env, source.url.scheme())
         .map_or(ConnectMode::Direct, |(name, _)| ConnectMode::Proxy(name.to_owned()));
     // Remove the URL from the error, because it may contain a secret.
@@ -159,7 +147,9 @@ async fn download(source: &ProgramSource, temp_path: &Path, env: &[(String, Stri
     if response.status() != StatusCode::OK {
         return Err(InstallError::Status(response.status()));
     }
-    let mut file = File::create(temp_path)?;
+    // Each download has its own temporary file, because the same program may be downloaded twice at the same time.
+    let temp_path = folder.join(format!(".{}.{}.tmp", source.name, NEXT_TEMP_ID.fetch_add(1, Ordering::Relaxed)));
+    let program = AtomicFile::with_temp_path(&folder.join(&source.name), temp_path, MODE_DEFAULT)?;
     let mut digest = Context::new(&SHA256);
     let mut header = Vec::new();
     let mut size_bytes = 0;
@@ -172,7 +162,7 @@ async fn download(source: &ProgramSource, temp_path: &Path, env: &[(String, Stri
             header.extend(chunk.iter().take(ELF_HEADER_BYTES - header.len()));
         }
         digest.update(&chunk);
-        file.write_all(&chunk)?;
+        program.as_file().write_all(&chunk)?;
     }
     if !is_native_elf(&header) {
         return Err(InstallError::NotAProgram);
@@ -189,9 +179,9 @@ async fn download(source: &ProgramSource, temp_path: &Path, env: &[(String, Stri
         }
         _ => {}
     }
-    file.set_permissions(fs::Permissions::from_mode(0o755))?;
+    program.as_file().set_permissions(fs::Permissions::from_mode(0o755))?;
     // Sync on another thread, so that a slow disk does not delay heartbeats.
-    tokio::task::spawn_blocking(move || file.sync_all()).await.map_err(io::Error::other)??;
+    tokio::task::spawn_blocking(move || program.commit()).await.map_err(io::Error::other)??;
     Ok(())
 }
 

@@ -12,6 +12,7 @@ use tokio::fs;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tonic::Status;
+use wk_base::file::ignore_not_found;
 use wk_proto::plugin::v1 as pb;
 
 use super::install::{ProgramSource, install};
@@ -303,11 +304,11 @@ impl Programs for ProgramManager {
             // This wait is bounded, because each step of stopping a process has a timeout.
             program.process.subscribe().wait_for(Option::is_none).await.ok();
             let file = self.config.programs_dir.join(&program.name);
-            fs::remove_file(&file).await.or_else(ignore_not_found).map_err(|err| to_status("its program", &err))?;
+            ignore_not_found(fs::remove_file(&file).await).map_err(|err| to_status("its program", &err))?;
         }
         let data_dirs = if purge { self.data_dirs(plugin_no, name.as_deref()) } else { Vec::new() };
         for data_dir in data_dirs {
-            fs::remove_dir_all(data_dir).await.or_else(ignore_not_found).map_err(|err| to_status("its data", &err))?;
+            ignore_not_found(fs::remove_dir_all(data_dir).await).map_err(|err| to_status("its data", &err))?;
         }
         Ok(())
     }
@@ -323,9 +324,4 @@ impl Programs for ProgramManager {
         task.await.map_err(|err| Status::internal(err.to_string()))?.map_err(to_status)?;
         Ok(name)
     }
-}
-
-/// Ignores the error for a file that does not exist.
-fn ignore_not_found(err: io::Error) -> io::Result<()> {
-    if err.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(err) }
 }

@@ -5,3 +5,4 @@
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
 pub mod clock;
+pub mod file;

@@ -1,10 +1,12 @@
 //! Stores the epoch (version number) of the node table on disk. The cluster refuses bucket owners with an older epoch.
 //! So the epoch must never decrease, even when the table's host changes between supervisor and cluster daemon.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::fs::{self, DirBuilder};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+
+use wk_base::file::{self, MODE_DEFAULT};
 
 /// `<data>/supervisor/epoch`: one number.
 #[derive(Debug, Clone)]
@@ -48,12 +50,7 @@ impl EpochFile {
     pub fn save(&self, epoch: u64) -> io::Result<()> {
         let folder = self.path.parent().unwrap_or(&self.path);
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-        let temp_path = self.path.with_extension("new");
-        let mut file = File::create(&temp_path)?;
-        writeln!(file, "{epoch}")?;
-        file.sync_all()?;
-        fs::rename(&temp_path, &self.path)?;
-        File::open(folder)?.sync_all()
+        file::replace(&self.path, MODE_DEFAULT, format!("{epoch}\n"))
     }
 
     /// Path of the file.

@@ -1,13 +1,14 @@
 //! Password of the built-in operator account. The data folder stores only its hash; the password itself is shown once.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use argon2::Argon2;
 use argon2::password_hash::phc::PasswordHash;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use wk_base::file::{self, MODE_PRIVATE};
 
 /// Characters that are not easily confused. There are 32, which divides 256, so a random byte selects each with equal
 /// probability.
@@ -69,12 +70,7 @@ impl PasswordFile {
 pub fn write_atomically(path: &Path, line: &str) -> io::Result<()> {
     let folder = path.parent().unwrap_or(path);
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    let temp_path = path.with_extension("new");
-    let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-    writeln!(file, "{line}")?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
-    File::open(folder)?.sync_all()
+    file::replace(path, MODE_PRIVATE, format!("{line}\n"))
 }
 
 /// Returns the Argon2id hash of a password, with a new salt. Takes about 20 ms of CPU time.

@@ -5,13 +5,14 @@
 //! they happened. Reading stops at a frame that a crash has truncated. The file is rewritten at each start, after a
 //! failure, and when most of its entries are outdated. Sample: `testdata/online`.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{BufMut, BytesMut};
 use hashbrown::HashMap;
+use wk_base::file::{self, MODE_DEFAULT};
 use wk_link::codec::{DecodeError, Reader, put_text};
 use wk_telemetry::LogRateLimiter;
 use wk_types::{ConnId, DeviceFlag};
@@ -167,14 +168,8 @@ impl FileWrite {
             file.write_all(&self.bytes)?;
             return file.sync_data();
         }
-        let folder = self.path.parent().unwrap_or(Path::new("."));
-        std::fs::create_dir_all(folder)?;
-        let temp_path = self.path.with_extension("new");
-        let mut file = File::create(&temp_path)?;
-        file.write_all(&self.bytes)?;
-        file.sync_data()?;
-        std::fs::rename(&temp_path, &*self.path)?;
-        File::open(folder)?.sync_all()
+        std::fs::create_dir_all(self.path.parent().unwrap_or(Path::new(".")))?;
+        file::replace(&self.path, MODE_DEFAULT, self.bytes)
     }
 }
 

@@ -10,6 +10,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use wk_base::file::sync_folder;
 use wk_types::Exit;
 
 use crate::failure::Failure;
@@ -82,13 +83,8 @@ impl PartialFile {
         fs::rename(&self.path, &self.final_path).map_err(|err| io_failure(&self.final_path, &err))?;
         self.is_finished = true;
         let folder = self.final_path.parent().unwrap_or(Path::new("/"));
-        match File::open(folder).and_then(|folder| folder.sync_all()) {
-            // Some network folders cannot be synced. Their server is responsible for durability.
-            Err(err) if !matches!(err.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
-                Err(io_failure(folder, &err))
-            }
-            _ => Ok(checked),
-        }
+        sync_folder(folder).map_err(|err| io_failure(folder, &err))?;
+        Ok(checked)
     }
 }
 

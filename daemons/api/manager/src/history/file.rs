@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
+use wk_base::file::{AtomicFile, MODE_DEFAULT};
+
 use super::ring::Ring;
 
 /// Access to the file of the ring.
@@ -68,13 +70,11 @@ impl Store {
         if let Some(folder) = self.path.parent() {
             fs::create_dir_all(folder)?;
         }
-        let temp_path = self.path.with_extension("new");
-        let result = File::create(&temp_path).and_then(|file| {
-            write_chunks(&file, chunks)?;
-            fs::rename(&temp_path, &self.path)?;
-            Ok(file)
-        });
-        result.inspect_err(|_| drop(fs::remove_file(&temp_path)))
+        let replacement = AtomicFile::create(&self.path, MODE_DEFAULT)?;
+        let file = replacement.as_file().try_clone()?;
+        write_chunks(&file, chunks)?;
+        replacement.commit_unsynced()?;
+        Ok(file)
     }
 }
 

@@ -17,6 +17,7 @@ use std::{fs, io};
 
 use tokio::time::sleep;
 use wk_base::clock::monotonic_ms;
+use wk_base::file::{self, MODE_DEFAULT, ignore_not_found};
 use wk_proto::peer::v1::Addresses;
 use wk_types::Daemon;
 
@@ -98,22 +99,19 @@ impl ServingLease {
         let path = runtime_dir.join(LEASE_FILE);
         let Some(Self { serving_node, serving_term, expires_at_ms, client_addrs, session_losses, can_deliver }) = lease
         else {
-            return match fs::remove_file(path) {
-                Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
-                _ => Ok(()),
-            };
+            return ignore_not_found(fs::remove_file(path));
         };
         let Addresses { tcp, ws, wss, tls, intranet_tcp } = client_addrs;
-        let temp_path = path.with_extension("new");
         let can_deliver = u8::from(*can_deliver);
-        fs::write(
-            &temp_path,
+        // Not synced: the lease is renewed often, and means nothing after a reboot.
+        file::replace_unsynced(
+            &path,
+            MODE_DEFAULT,
             format!(
                 "{serving_node}\n{tcp}\n{ws}\n{wss}\n{tls}\n{intranet_tcp}\n{serving_term}\n{expires_at_ms}\n\
                  {session_losses}\n{can_deliver}\n"
             ),
-        )?;
-        fs::rename(temp_path, path)
+        )
     }
 
     /// Returns the *term* of a daemon on node `local_id`: `session_losses` for a gateway, else `serving_term`. The

@@ -2,15 +2,16 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use wk_base::file::{AtomicFile, MODE_PRIVATE};
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_client::FilesClient;
 use wk_rpc::backoff::Backoff;
@@ -57,7 +58,7 @@ pub(super) struct FileReceiver {
     files: ReplicatedFiles,
     received: HashMap<String, pb::FileState>,
     /// File that is not complete yet.
-    partial: Option<(String, File)>,
+    partial: Option<(String, AtomicFile)>,
 }
 
 impl FileReceiver {
@@ -118,7 +119,7 @@ impl FileReceiver {
     }
 
     pub(super) fn apply(&mut self, part: pb::FilePart) -> io::Result<()> {
-        let (path, temp_path) = (self.path(&part.name)?, self.path(&format!("{}.new", part.name))?);
+        let path = self.path(&part.name)?;
         let Some(state) = part.state else {
             // Files that exist only on this node stay.
             return match self.received.remove(&part.name).map(|_| fs::remove_file(path)) {
@@ -129,16 +130,15 @@ impl FileReceiver {
         let is_complete = part.at + part.data.len() as u64 == state.bytes;
         if part.at == 0 {
             DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(&self.files.folder))?;
-            let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temp_path)?;
-            self.partial = Some((part.name.clone(), file));
+            // Discard an incomplete file first, because it may have the same temporary name.
+            self.partial = None;
+            self.partial = Some((part.name.clone(), AtomicFile::create(&path, MODE_PRIVATE)?));
         }
         match self.partial.take_if(|(name, _)| *name == part.name) {
             Some((name, file)) => {
-                file.write_all_at(&part.data, part.at)?;
+                file.as_file().write_all_at(&part.data, part.at)?;
                 if is_complete {
-                    file.sync_all()?;
-                    fs::rename(temp_path, &path)?;
-                    File::open(path.parent().unwrap_or(&self.files.folder))?.sync_all()?;
+                    file.commit()?;
                 } else {
                     self.partial = Some((name, file));
                 }

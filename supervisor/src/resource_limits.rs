@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use wk_base::backoff::Backoff;
 pub use wk_ctl::limits::{CALL_TIMEOUT, CLOSE_DEADLINE, QUIESCE_DEADLINE, SLOTS_MAX};
 
 /// Backlog of the public listeners. It is large, so that clients can connect while the gateway does not accept yet.
@@ -10,8 +11,8 @@ pub const LISTEN_BACKLOG: i32 = 16_384;
 pub const LINK_BACKLOG: i32 = 4_096;
 /// Backlog of the supervisor's own sockets.
 pub const CONTROL_BACKLOG: i32 = 128;
-/// Longest delay between two attempts of the first start.
-pub const START_RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Backoff between attempts of the first start.
+pub const START_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// Number of crashes within [`CRASH_LOOP_WINDOW`] that count as a crash loop.
 pub const CRASH_LOOP_COUNT: usize = 5;
 /// Window of [`CRASH_LOOP_COUNT`].

@@ -45,7 +45,7 @@ use wk_manager::history::{History, Recorder};
 use wk_manager::pages::action_text;
 use wk_manager::pages::control::Control;
 use wk_proto::cluster::v1 as pb;
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{ClusterDataClient, IdAllocator, IdSource};
 use wk_types::{Daemon, Pool};
 
@@ -460,7 +460,7 @@ async fn start(context: &Context, components: &Components, running: &mut Running
 
 /// Waits until the cluster answers a lookup.
 async fn wait_for_cluster(cluster: &ClusterDataClient) {
-    let mut backoff = Backoff::default();
+    let mut backoff = RECONNECT_BACKOFF;
     loop {
         let row = pb::RowKey { table: pb::Table::System.into(), id: "health".into(), sub: 0 };
         let query = pb::Query { of: Some(pb::query::Of::Row(row)) };
@@ -500,7 +500,7 @@ async fn prepare_webhooks(
         identity,
         health_file: context.config().data_path().join("api").join("webhooks"),
     };
-    let mut backoff = Backoff::default();
+    let mut backoff = RECONNECT_BACKOFF;
     loop {
         match webhook::prepare(&shared, endpoints).await {
             Ok(webhooks) => return webhooks,

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use wk_base::backoff::Backoff;
 
 /// Number of recent calls over which the failure rate is measured.
 const WINDOW_CALLS: u32 = 20;
 /// Minimum number of calls before the breaker can open.
 const CALLS_MIN: u32 = 10;
-/// First cooldown. It doubles after each failed trial call, up to [`COOLDOWN_MAX`].
+/// First cooldown.
 const COOLDOWN_MIN: Duration = Duration::from_secs(5);
-/// Longest cooldown.
-const COOLDOWN_MAX: Duration = Duration::from_secs(60);
+/// Length of the cooldowns. It doubles after each failed trial call.
+const COOLDOWN_BACKOFF: Backoff = Backoff::new(COOLDOWN_MIN, Duration::from_secs(60));
 
 /// Circuit breaker of one plugin.
 #[derive(Debug, Default)]
@@ -26,9 +27,16 @@ pub(crate) struct CircuitBreaker {
 #[derive(Debug, Clone, Copy)]
 struct Cooldown {
     until: Instant,
-    duration: Duration,
+    /// Number of cooldowns in a row, including this one.
+    count: u32,
     /// True while a trial call is in flight. Its result decides whether the cooldown ends.
     trial_in_flight: bool,
+}
+
+impl Cooldown {
+    fn new(count: u32, now: Instant) -> Self {
+        Self { until: now + COOLDOWN_BACKOFF.delay_after(count), count, trial_in_flight: false }
+    }
 }
 
 impl CircuitBreaker {
@@ -51,15 +59,13 @@ impl CircuitBreaker {
         self.calls = (self.calls + 1).min(WINDOW_CALLS);
         match &mut self.cooldown {
             Some(cooldown) if cooldown.trial_in_flight && failed => {
-                let duration = (cooldown.duration * 2).min(COOLDOWN_MAX);
-                *cooldown = Cooldown { until: now + duration, duration, trial_in_flight: false };
+                *cooldown = Cooldown::new(cooldown.count.saturating_add(1), now);
             }
             Some(cooldown) if cooldown.trial_in_flight => *self = Self::default(),
             // This call began before the cooldown, so its result does not matter.
             Some(_) => {}
             None if self.calls >= CALLS_MIN && self.failure_bits.count_ones() * 2 >= self.calls => {
-                self.cooldown =
-                    Some(Cooldown { until: now + COOLDOWN_MIN, duration: COOLDOWN_MIN, trial_in_flight: false });
+                self.cooldown = Some(Cooldown::new(1, now));
             }
             None => {}
         }

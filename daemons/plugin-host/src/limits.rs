@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::backoff::Backoff;
+
 /// Maximum total size of the frames that are queued for one plugin. Further frames are refused. Unit: bytes.
 pub(crate) const OUTBOX_BYTES_MAX: usize = 32 << 20;
 /// Small frames are combined into one write of at most this size. Unit: bytes.
@@ -111,10 +113,8 @@ pub(crate) const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Interval at which the plugin folder is read if the kernel cannot report events.
 pub(crate) const SCAN_INTERVAL_NO_INOTIFY: Duration = Duration::from_millis(500);
 
-/// First backoff before a program that has ended is restarted. It doubles each time.
-pub(crate) const RESTART_BACKOFF_MIN: Duration = Duration::from_millis(500);
-/// Longest backoff before a restart.
-pub(crate) const RESTART_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Backoff before a program that has ended is restarted.
+pub(crate) const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
 /// The restart backoff is reset to its minimum if the program has run for this time.
 pub(crate) const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 /// A program is in a crash loop if it crashes more often than this within [`CRASH_WINDOW`].

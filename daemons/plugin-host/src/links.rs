@@ -16,7 +16,7 @@ use wk_link::sender::Preamble;
 use wk_link::{
     Delivery, Handler, Keep, Kind, LinkHooks, LinkServer, LinkSet, LinkSetConfig, Outgoing, Peer, PeerEvent,
 };
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_types::{Bucket, Daemon, Pool, ProcessAddr};
 
 use crate::host::Host;
@@ -181,7 +181,7 @@ impl Links {
 
     /// Tells push workers which users are bound to plugins. Repeats this after each change.
     pub(crate) async fn sync_bindings(&self, host: &Host) {
-        let mut backoff = Backoff::default();
+        let mut backoff = RECONNECT_BACKOFF;
         while let Err(err) = host.bindings().load(host.cluster()).await {
             tracing::debug!(%err, "users of plugins are not known yet");
             tokio::time::sleep(backoff.next_delay()).await;

@@ -25,7 +25,7 @@ use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as cluster;
 use wk_proto::wkplugin as kit;
 use wk_rpc::ClusterDataClient;
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 
 use crate::conn::CallError;
 use crate::host::Host;
@@ -64,7 +64,7 @@ pub(crate) async fn manage_subscriptions(
     let scope = TaskScope { tasks: TaskTracker::new(), stop: stop.clone() };
     let consumers = Consumers::new(Arc::new(cluster), &scope.tasks, &stop);
     let mut changes = host.watch_changes();
-    let mut backoff = Backoff::default();
+    let mut backoff = RECONNECT_BACKOFF;
     let mut retention =
         ReplayRetention { consumers: consumers.clone(), duration: replay_for, task: None, cursors_removed: false };
     while !stop.is_cancelled() {

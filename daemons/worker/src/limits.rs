@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use wk_base::backoff::Backoff;
 use wk_types::limits::{BATCH_BYTES_MAX, PAYLOAD_BYTES_MAX, SEND_DEADLINE};
 
 /// Maximum number of cached rows of each kind (info, device, visitor) in a user worker.
@@ -78,11 +79,8 @@ pub const APPENDS_IN_FLIGHT: usize = 2;
 pub const APPEND_BYTES_MAX: usize = 4 << 20;
 /// Messages in one append request.
 pub const APPEND_MESSAGES_MAX: usize = 8192;
-/// First backoff before an append with an unknown outcome is retried. It doubles up to [`APPEND_RETRY_MAX_MS`]. Unit:
-/// ms.
-pub const APPEND_RETRY_MIN_MS: u64 = 20;
-/// Longest backoff between attempts of an append. Unit: ms.
-pub const APPEND_RETRY_MAX_MS: u64 = 500;
+/// Backoff before an append with an unknown outcome is retried.
+pub const APPEND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// Time limit for one attempt of an append. After it, the outcome counts as unknown.
 pub const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time that the response to a first message between two users waits for their conversations. After it, the

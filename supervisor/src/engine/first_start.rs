@@ -2,25 +2,24 @@
 
 use std::time::{Duration, Instant};
 
+use wk_base::backoff::Backoff;
 use wk_types::Exit;
 
 use super::Engine;
-
-/// Delay before the first retry. Each further delay is twice as long.
-const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+use crate::resource_limits::START_BACKOFF;
 
 /// State of the first start while it is in progress.
 #[derive(Debug)]
 pub(super) struct FirstStart {
     op: u64,
     retries_left: u16,
-    delay: Duration,
+    backoff: Backoff,
     retry_at: Option<Instant>,
 }
 
 impl FirstStart {
     pub(super) fn new(retries_left: u16) -> Self {
-        Self { op: 0, retries_left, delay: INITIAL_RETRY_DELAY, retry_at: None }
+        Self { op: 0, retries_left, backoff: START_BACKOFF, retry_at: None }
     }
 
     /// Whether this operation is the present attempt.
@@ -36,9 +35,8 @@ impl FirstStart {
     /// Schedules another attempt and returns the delay before it. `None`: there are no retries left.
     fn schedule_retry(&mut self) -> Option<Duration> {
         self.retries_left = self.retries_left.checked_sub(1)?;
-        let delay = self.delay;
+        let delay = self.backoff.next_delay();
         self.retry_at = Some(Instant::now() + delay);
-        self.delay = (delay * 2).min(crate::resource_limits::START_RETRY_DELAY_MAX);
         Some(delay)
     }
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::backoff::Backoff;
+
 /// Parallel requests of an import to the old server, unless the operator sets another number.
 pub const IMPORT_CONCURRENCY: usize = 8;
 /// Largest number of parallel requests that an operator can set.
@@ -29,10 +31,8 @@ pub const IMPORT_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 pub const IMPORT_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An import pauses when the old server, or this node, has not answered for this time.
 pub const IMPORT_RETRY_TIMEOUT: Duration = Duration::from_secs(600);
-/// First backoff before a request is retried. It doubles with each retry.
-pub const IMPORT_BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// Longest backoff before a request is retried.
-pub const IMPORT_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Backoff before a request is retried.
+pub const IMPORT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 /// A request is given up after this many attempts if other requests succeed meanwhile.
 pub const IMPORT_ATTEMPTS_MAX: u32 = 5;
 /// Maximum number of changes that a later run applies one by one. If there are more, the run compares all data.

@@ -20,8 +20,8 @@ use super::concurrency::AdaptiveLimiter;
 use super::progress::Progress;
 use super::responses::{ListEntry, ListPage};
 use crate::limits::{
-    IMPORT_ATTEMPTS_MAX, IMPORT_BACKOFF_MAX, IMPORT_BACKOFF_MIN, IMPORT_PAGE_SIZE, IMPORT_REQUEST_TIMEOUT,
-    IMPORT_RESPONSE_BYTES_MAX, IMPORT_RETRY_TIMEOUT,
+    IMPORT_ATTEMPTS_MAX, IMPORT_BACKOFF, IMPORT_PAGE_SIZE, IMPORT_REQUEST_TIMEOUT, IMPORT_RESPONSE_BYTES_MAX,
+    IMPORT_RETRY_TIMEOUT,
 };
 
 /// Failed request to the old server.
@@ -189,7 +189,6 @@ impl Source {
         request: &SourceRequest,
     ) -> Result<T, SourceError> {
         let started = Instant::now();
-        let mut backoff = IMPORT_BACKOFF_MIN;
         let mut failures = 0;
         loop {
             let permit = self.limiter.acquire().await;
@@ -219,8 +218,7 @@ impl Source {
                 return Err(SourceError::Refused { request: request.describe(), status, text });
             }
             self.progress.set_problem(format!("the old server does not answer {}: {text}", request.describe()));
-            sleep(backoff.min(self.retry_timeout)).await;
-            backoff = (backoff * 2).min(IMPORT_BACKOFF_MAX);
+            sleep(IMPORT_BACKOFF.delay_after(failures).min(self.retry_timeout)).await;
         }
     }
 

@@ -150,7 +150,7 @@ impl Inner {
     async fn notify_receiver(&self, receiver: &Receiver, failures: &IntCounter) {
         let name = &receiver.settings.name;
         let mut checks = self.checks.subscribe();
-        let mut backoff = ALERT_BACKOFF.0;
+        let mut backoff = ALERT_BACKOFF;
         while checks.changed().await.is_ok() {
             let pending = self.tracker.lock().pending_for(name, self.min_duration_ms());
             let Some(pending) = pending else { continue };
@@ -167,15 +167,15 @@ impl Inner {
                     );
                     self.tracker.lock().mark_notified(name, &pending);
                     self.save().await;
-                    backoff = ALERT_BACKOFF.0;
+                    backoff.reset();
                     // Problems that begin during this time go into the same message.
                     sleep(self.min_duration).await;
                 }
                 Err(err) => {
                     failures.inc();
-                    tracing::warn!(receiver = name, err, again_in = ?backoff, "could not send an alert");
-                    sleep(backoff).await;
-                    backoff = (backoff * 2).min(ALERT_BACKOFF.1);
+                    let delay = backoff.next_delay();
+                    tracing::warn!(receiver = name, err, again_in = ?delay, "could not send an alert");
+                    sleep(delay).await;
                 }
             }
         }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::backoff::Backoff;
+
 /// Timeout of one query to Prometheus for a chart.
 pub const CHART_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest answer of Prometheus. Unit: bytes.
@@ -25,8 +27,8 @@ pub const PAGE_ROWS: usize = 20;
 pub const BUNDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for resending dead letters from a page. The operator can click again to resend the rest.
 pub const DEAD_LETTER_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-/// First and longest backoff before an alert is sent again to a receiver that did not accept it. It doubles.
-pub const ALERT_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// Backoff before an alert is sent again to a receiver that did not accept it.
+pub const ALERT_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 /// Timeout of each step of sending a mail.
 pub const ALERT_SMTP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Largest text of an alert without its last line. WeCom accepts at most 2,048 bytes. Unit: bytes.
@@ -35,7 +37,7 @@ pub const ALERT_TEXT_BYTES_MAX: usize = 1_850;
 pub const ALERT_RESPONSE_BYTES_MAX: usize = 16 << 10;
 /// A solved problem is kept this long, so that receivers that were unreachable still learn that it has ended. Unit: ms.
 pub const ALERT_RETENTION_MS: i64 = 24 * 3_600_000;
-/// Longest time that a recurring problem has to be gone before it counts as ended. Unit: ms.
-pub const ALERT_RESOLVE_MS_MAX: i64 = 3_600_000;
+/// Longest time that a recurring problem has to be gone before it counts as ended.
+pub const ALERT_RESOLVE_DELAY_MAX: Duration = Duration::from_secs(3_600);
 /// Interval between two rows of the node's history.
 pub const HISTORY_INTERVAL: Duration = Duration::from_secs(10);

@@ -25,7 +25,7 @@ use wk_business::error::ApiError;
 use wk_business::limits::REQUESTS_MAX;
 use wk_business::metrics::{ApiMetrics, UnavailableReason};
 use wk_business::sending::new_client_msg_no;
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{Row, TableWatch};
 use wk_types::NodeId;
 
@@ -151,7 +151,7 @@ impl Proxy {
         };
         let mut deadline = Instant::now() + wait_timeout;
         let mut retries = 0;
-        let mut backoff = Backoff::default();
+        let mut backoff = RECONNECT_BACKOFF;
         loop {
             let failure = match self.try_send(&proxied, deadline).await {
                 Ok(response) if response.headers().contains_key(UNPROCESSED_HEADER) && proxied.body.is_replayable() => {

@@ -11,7 +11,7 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::sleep;
 use wk_base::file::{self, MODE_DEFAULT};
 use wk_proto::peer::v1::Purpose;
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_types::NodeId;
 
 use super::address_book::{self, AddressBook, advertised_address};
@@ -48,7 +48,7 @@ pub(super) async fn run(shared: &Arc<Shared>) {
 
 /// Keeps one node connected. Never returns.
 async fn dial_loop(shared: Arc<Shared>, node: NodeId) {
-    let (mut backoff, mut book_rx) = (Backoff::default(), shared.address_book.subscribe());
+    let (mut backoff, mut book_rx) = (RECONNECT_BACKOFF, shared.address_book.subscribe());
     loop {
         let addresses = shared.addresses_of(node);
         // Cancel-safe: an interrupted attempt is repeated.

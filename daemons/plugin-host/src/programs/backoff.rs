@@ -3,21 +3,20 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use wk_base::backoff::Backoff;
 
-use crate::limits::{
-    CRASH_LOOP_BACKOFF, CRASH_WINDOW, CRASHES_MAX, HEALTHY_AFTER, RESTART_BACKOFF_MAX, RESTART_BACKOFF_MIN,
-};
+use crate::limits::{CRASH_LOOP_BACKOFF, CRASH_WINDOW, CRASHES_MAX, HEALTHY_AFTER, RESTART_BACKOFF};
 
 /// Times of a program's recent crashes, and the delay before its next restart.
 #[derive(Debug)]
 pub(crate) struct RestartBackoff {
-    next_delay: Duration,
+    backoff: Backoff,
     crash_times: Vec<Instant>,
 }
 
 impl Default for RestartBackoff {
     fn default() -> Self {
-        Self { next_delay: RESTART_BACKOFF_MIN, crash_times: Vec::new() }
+        Self { backoff: RESTART_BACKOFF, crash_times: Vec::new() }
     }
 }
 
@@ -26,7 +25,7 @@ impl RestartBackoff {
     /// and whether this is a crash loop.
     pub(crate) fn record_crash(&mut self, uptime: Duration, now: Instant) -> (Duration, bool) {
         if uptime >= HEALTHY_AFTER {
-            self.next_delay = RESTART_BACKOFF_MIN;
+            self.backoff.reset();
         }
         self.crash_times.retain(|crashed_at| now < *crashed_at + CRASH_WINDOW);
         self.crash_times.push(now);
@@ -34,9 +33,7 @@ impl RestartBackoff {
             *self = Self::default();
             return (CRASH_LOOP_BACKOFF, true);
         }
-        let delay = self.next_delay;
-        self.next_delay = (delay * 2).min(RESTART_BACKOFF_MAX);
-        (delay, false)
+        (self.backoff.next_delay(), false)
     }
 }
 

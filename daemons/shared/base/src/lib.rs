@@ -4,5 +4,6 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+pub mod backoff;
 pub mod clock;
 pub mod file;

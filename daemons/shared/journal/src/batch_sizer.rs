@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use wk_base::backoff::Backoff;
+
 use crate::consumer::{Failure, FailureKind};
 use crate::limits::{RETRY_AFTER_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN, SLOW_BATCH_THRESHOLD};
 
@@ -17,7 +19,7 @@ pub struct BatchSizer {
     size_limit: usize,
     /// Number of messages at the front of the queue that failed together, so that one of them may be faulty; 0: none.
     suspects: usize,
-    backoff: Option<Duration>,
+    backoff: Backoff,
 }
 
 /// Next step after a failure.
@@ -33,7 +35,12 @@ impl BatchSizer {
     /// Creates the state for a consumer that accepts up to `size_max` messages at once.
     pub fn new(size_max: usize) -> Self {
         let size_max = size_max.max(1);
-        Self { size_max, size_limit: size_max, suspects: 0, backoff: None }
+        Self {
+            size_max,
+            size_limit: size_max,
+            suspects: 0,
+            backoff: Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX),
+        }
     }
 
     /// Maximum number of messages in the next batch.
@@ -54,7 +61,7 @@ impl BatchSizer {
 
     /// Resets the backoff, because the consumer accepts messages again.
     pub fn reset_backoff(&mut self) {
-        self.backoff = None;
+        self.backoff.reset();
     }
 
     /// Records that the first `messages` messages were removed or blocked. The backoff is not changed.
@@ -80,9 +87,7 @@ impl BatchSizer {
 
     /// Doubles the backoff and returns the next delay. The delay is at least as long as the consumer asked for.
     pub fn next_backoff(&mut self, failure: &Failure) -> Duration {
-        let backoff = self.backoff.map_or(RETRY_BACKOFF_MIN, |last| (last * 2).min(RETRY_BACKOFF_MAX));
-        self.backoff = Some(backoff);
-        backoff.max(requested_delay(failure))
+        self.backoff.next_delay().max(requested_delay(failure))
     }
 }
 

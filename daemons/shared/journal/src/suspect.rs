@@ -11,6 +11,7 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use wk_base::backoff::Backoff;
 
 use crate::batch_sizer::requested_delay;
 use crate::consumer::{Failure, FailureKind};
@@ -154,11 +155,8 @@ impl Suspect {
                 self.backoff_steps,
             ),
         };
-        Verdict::RetryAfter(
-            (backoff_min * (1 << backoff_steps.saturating_sub(1).min(16)))
-                .min(backoff_max)
-                .max(requested_delay(failure)),
-        )
+        let delay = Backoff::new(backoff_min, backoff_max).delay_after(backoff_steps);
+        Verdict::RetryAfter(delay.max(requested_delay(failure)))
     }
 }
 

@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::table::NODE_SOCKET;
 
 use crate::context::Context;
@@ -52,7 +52,7 @@ impl Membership {
     }
 
     async fn join(node_sock: PathBuf, report: impl Fn() -> pb::JoinReport) -> Self {
-        let (mut backoff, mut has_logged) = (Backoff::default(), false);
+        let (mut backoff, mut has_logged) = (RECONNECT_BACKOFF, false);
         loop {
             match Self::try_join(&node_sock, report()).await {
                 Ok(membership) => return membership,

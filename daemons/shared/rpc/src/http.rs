@@ -9,8 +9,7 @@ use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::http_client::HttpClient;
 use wk_types::Daemon;
 
-use crate::backoff::Backoff;
-use crate::limits::MESSAGE_BYTES_MAX;
+use crate::limits::{MESSAGE_BYTES_MAX, RECONNECT_BACKOFF};
 use crate::local_daemon::LocalDaemon;
 use crate::table::TableWatch;
 
@@ -48,7 +47,7 @@ impl ApiHttpClient {
     /// The request may have been carried out.
     pub async fn call(&self, request: pb::Request, timeout: Duration) -> Result<pb::Response, HttpError> {
         let deadline = Instant::now() + timeout;
-        let mut backoff = Backoff::default();
+        let mut backoff = RECONNECT_BACKOFF;
         let mut last_unavailable = None;
         loop {
             match timeout_at(deadline, self.0.connect()).await {

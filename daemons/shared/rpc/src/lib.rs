@@ -8,7 +8,6 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
-pub mod backoff;
 pub mod client;
 pub mod dial;
 mod epochs;

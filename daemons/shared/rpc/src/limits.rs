@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use wk_base::backoff::Backoff;
+
 /// HTTP/2 flow-control window of a stream and of a connection. It is larger than the two batches of 256 KiB in flight.
 /// Unit: bytes.
 pub const WINDOW_BYTES: u32 = 8 << 20;
@@ -11,10 +13,12 @@ pub const FRAME_BYTES_MAX: u32 = 256 << 10;
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Timeout of a connection attempt. A Unix socket accepts at once or not at all.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Shortest delay before a reconnect; see [`crate::backoff::Backoff`].
+/// Shortest delay before a reconnect.
 pub const RECONNECT_DELAY_MIN: Duration = Duration::from_millis(50);
-/// Longest delay before a reconnect; see [`crate::backoff::Backoff`].
+/// Longest delay before a reconnect.
 pub const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Backoff for reconnecting to a process.
+pub const RECONNECT_BACKOFF: Backoff = Backoff::new(RECONNECT_DELAY_MIN, RECONNECT_DELAY_MAX).with_jitter();
 /// Maximum number of open requests of one [`crate::ClusterDataClient`]. Further callers wait.
 pub const CALLS_IN_FLIGHT_MAX: usize = 4096;
 /// Deadline of a control call.

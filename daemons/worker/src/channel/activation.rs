@@ -16,7 +16,7 @@ use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use tokio::sync::oneshot;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{CallError, ClusterDataClient, TableWatch};
 use wk_types::{Bucket, InstanceName};
 
@@ -61,7 +61,7 @@ impl Activation {
     /// Opens `buckets`. Retries as long as the node table says that they belong to this worker. Ends early when the
     /// pool has ended.
     pub async fn run(self, mut buckets: Vec<u16>) {
-        let mut backoff = Backoff::default();
+        let mut backoff = RECONNECT_BACKOFF;
         loop {
             self.cluster.ready().await;
             let table = self.table.get();

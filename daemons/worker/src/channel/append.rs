@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
 use slab::Slab;
+use wk_base::clock::millis;
 use wk_link::item;
 use wk_link::record::ChannelBatch;
 use wk_proto::cluster::v1 as pb;
@@ -17,9 +18,7 @@ use wk_types::limits::APPEND_CHANNELS_MAX;
 use super::buckets::Buckets;
 use super::handler::{ChannelWorker, Output, Rules};
 use super::state::{Append, Channel, DecidedMessage, Incoming, Verdict};
-use crate::limits::{
-    APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPEND_RETRY_MAX_MS, APPEND_RETRY_MIN_MS, APPENDS_IN_FLIGHT,
-};
+use crate::limits::{APPEND_BACKOFF, APPEND_BYTES_MAX, APPEND_MESSAGES_MAX, APPENDS_IN_FLIGHT};
 use crate::origin::Now;
 
 /// Channels that have messages to append.
@@ -237,8 +236,8 @@ impl ChannelWorker {
         append.outcome_unknown |= code == Code::UnknownOutcome;
         if should_retry {
             self.counts.append_retries += 1;
-            let backoff_ms = APPEND_RETRY_MIN_MS << append.attempts.saturating_sub(1).min(8);
-            self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms.min(APPEND_RETRY_MAX_MS)), index));
+            let backoff_ms = millis(APPEND_BACKOFF.delay_after(append.attempts));
+            self.appends.retries.push((now.mono_ms.saturating_add(backoff_ms), index));
             return;
         }
         let Some(append) = channel.append.take() else { return };

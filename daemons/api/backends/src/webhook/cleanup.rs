@@ -12,7 +12,7 @@ use wk_journal::Consumers;
 use wk_journal::spool::Spool;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
-use wk_rpc::backoff::Backoff;
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{CallError, ClusterDataClient};
 use wk_types::NodeId;
 
@@ -33,7 +33,7 @@ pub(super) async fn run(WebhookContext { cluster, followers, identity, config, o
     let names =
         endpoints.iter().map(|endpoint| endpoint.name.clone()).filter(|name| name != DEFAULT_ENDPOINT).collect();
     let unwanted = unwanted_spools(&endpoints);
-    let mut backoff = Backoff::default();
+    let mut backoff = RECONNECT_BACKOFF;
     loop {
         let nodes_agree = match &nodes {
             Some(nodes) => nodes.nodes().await.is_ok_and(|reply| reply.nodes.iter().all(has_our_settings)),

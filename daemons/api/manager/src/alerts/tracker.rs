@@ -6,11 +6,14 @@
 //! messages.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use wk_base::backoff::Backoff;
+use wk_base::clock::millis_i64;
 
 use super::problems::{Problem, is_cluster_wide};
-use crate::limits::{ALERT_RESOLVE_MS_MAX, ALERT_RETENTION_MS};
+use crate::limits::{ALERT_RESOLVE_DELAY_MAX, ALERT_RETENTION_MS};
 
 /// All known problems.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -89,8 +92,9 @@ impl Incident {
         if self.notified.is_empty() {
             return min_duration_ms;
         }
-        let base_ms = min_duration_ms.saturating_mul(3);
-        base_ms.saturating_mul(1 << self.recurrences.min(16)).min(base_ms.max(ALERT_RESOLVE_MS_MAX))
+        let base = Duration::from_millis(min_duration_ms.unsigned_abs()).saturating_mul(3);
+        let backoff = Backoff::new(base, base.max(ALERT_RESOLVE_DELAY_MAX));
+        millis_i64(backoff.delay_after(self.recurrences.min(16) + 1))
     }
 
     /// Reopens a problem that had ended. For receivers that were not notified of its end, it has simply continued.

@@ -11,11 +11,12 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use wk_base::backoff::Backoff;
 use wk_base::file::{AtomicFile, MODE_PRIVATE};
 use wk_proto::link::v1 as pb;
 use wk_proto::link::v1::files_client::FilesClient;
-use wk_rpc::backoff::Backoff;
 use wk_rpc::dial::{DialOptions, dial_with};
+use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::{Table, TableWatch};
 use wk_telemetry::LogRateLimiter;
 
@@ -76,7 +77,7 @@ impl FileReceiver {
 
     /// Cancel-safe: a part is written completely or not at all.
     async fn follow(mut self, mut table: TableWatch) -> Infallible {
-        let mut backoff = Backoff::default();
+        let mut backoff = RECONNECT_BACKOFF;
         let warn_limit = LogRateLimiter::every(WARN_INTERVAL);
         let daemon = self.files.daemon;
         // Nodes with a replica see the daemons of the serving node in their table.

@@ -6,20 +6,20 @@ use std::sync::atomic::Ordering;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
+use wk_base::backoff::Backoff;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::data_client::DataClient;
 use wk_types::Incarnation;
 use wk_types::features::from_reply;
 
 use super::{CLUSTER_INSTANCE, FEATURES_HEADER, Shared};
-use crate::backoff::Backoff;
 use crate::dial::dial;
-use crate::limits::{CALLS_IN_FLIGHT_MAX, MESSAGE_BYTES_MAX};
+use crate::limits::{CALLS_IN_FLIGHT_MAX, MESSAGE_BYTES_MAX, RECONNECT_BACKOFF};
 use crate::table::TableWatch;
 
 /// Runs until its task is aborted.
 pub(super) async fn run(mut table: TableWatch, shared: Arc<Shared>) {
-    let mut backoff = Backoff::default();
+    let mut backoff = RECONNECT_BACKOFF;
     loop {
         let row = table.wait_for(|t| t.instance(CLUSTER_INSTANCE).filter(|r| r.is_dialable()).cloned()).await;
         let result = run_stream(&mut table, row.incarnation, row.link_socket, &shared, &mut backoff).await;

@@ -15,11 +15,10 @@ use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_types::{Incarnation, InstanceName, NodeId};
 
 use super::{Row, Table};
-use crate::backoff::Backoff;
 use crate::client::CLUSTER_INSTANCE;
 use crate::dial::dial;
 use crate::epochs::{EpochAcker, Epochs, Reporter};
-use crate::limits::CONTROL_DEADLINE;
+use crate::limits::{CONTROL_DEADLINE, RECONNECT_BACKOFF};
 
 /// Watch on the current node table. Cheap to clone. Each clone tracks which table it has seen. The watch ends with its
 /// last clone.
@@ -273,7 +272,7 @@ impl TableWatch {
 /// Follows the table that is served on `node_sock`, forever. Calls `on_table` with `None` for each new connection, and
 /// then with each table.
 pub async fn follow_node(node_sock: &Path, instance: &str, mut on_table: impl FnMut(Option<pb::Table>)) {
-    let mut backoff = Backoff::default();
+    let mut backoff = RECONNECT_BACKOFF;
     loop {
         let follow = async {
             let channel = dial(node_sock).await.map_err(|e| e.to_string())?;
@@ -298,7 +297,7 @@ pub async fn follow_node(node_sock: &Path, instance: &str, mut on_table: impl Fn
 /// Follows the tables of other nodes from the cluster daemon, forever. While that daemon is unavailable, the last
 /// tables stay valid.
 async fn follow_cluster(merger: Arc<TableMerger>, instance: String) {
-    let (mut backoff, mut rows) = (Backoff::default(), merger.cluster.subscribe());
+    let (mut backoff, mut rows) = (RECONNECT_BACKOFF, merger.cluster.subscribe());
     loop {
         let row = match rows.wait_for(Option::is_some).await {
             Ok(row) => row.clone(),

@@ -13,8 +13,8 @@ use super::completion::CompletedMessage;
 use super::handler::{Output, Streams};
 use super::session::Session;
 use crate::limits::{
-    APPEND_RETRY_MAX_MS, APPEND_RETRY_MIN_MS, STREAM_ENDINGS_IN_FLIGHT, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_EVENTS_MAX,
-    STREAM_SAVE_INTERVAL, STREAM_SAVES_IN_FLIGHT, STREAMS_PER_SAVE_MAX,
+    APPEND_BACKOFF, STREAM_ENDINGS_IN_FLIGHT, STREAM_SAVE_BYTES_MAX, STREAM_SAVE_EVENTS_MAX, STREAM_SAVE_INTERVAL,
+    STREAM_SAVES_IN_FLIGHT, STREAMS_PER_SAVE_MAX,
 };
 use crate::origin::Now;
 
@@ -191,7 +191,7 @@ impl Streams {
     fn schedule_retry(&mut self, index: usize, outcome_unknown: bool, now: Now) {
         let Some(session) = self.sessions.get_mut(index) else { return };
         let attempts = session.on_save_failed(outcome_unknown);
-        let backoff_ms = (APPEND_RETRY_MIN_MS << attempts.saturating_sub(1).min(8)).min(APPEND_RETRY_MAX_MS);
+        let backoff_ms = millis(APPEND_BACKOFF.delay_after(attempts));
         self.saves.delay(now.mono_ms.saturating_add(backoff_ms), index);
     }
 

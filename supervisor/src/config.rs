@@ -6,6 +6,7 @@ use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use wk_base::error::error_chain;
 use wk_config::{ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError};
 use wk_tls::{CertFiles, CertProblem};
 use wk_types::{Daemon, Pool};
@@ -328,7 +329,7 @@ impl Config {
         let (config, uid) = (wk_config::Config::from_json(json)?, rustix::process::geteuid().as_raw());
         let mut fallback =
             Self::build(source, env, LoadedConfig { config, ..LoadedConfig::default() }, uid, is_usable_base)?;
-        fallback.record_refusal(&crate::error_chain::format_chain(error));
+        fallback.record_refusal(&error_chain(error));
         Ok(fallback)
     }
 

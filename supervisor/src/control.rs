@@ -7,6 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request as Rq, Response, Status};
+use wk_base::error::error_chain;
 use wk_ctl::event_format::state_name;
 use wk_ctl::names;
 use wk_proto::lifecycle::v1::ComponentsRequest;
@@ -291,12 +292,7 @@ impl Supervisor for ControlService {
         let actor = peer::actor(&request);
         let pb::ReloadRequest { apply, dry_run } = request.into_inner();
         // Read the configuration on this thread, so that a slow disk cannot block the engine.
-        let loaded = self
-            .0
-            .call_engine(|engine| engine.config())
-            .await?
-            .reload()
-            .map_err(|error| crate::error_chain::format_chain(&error));
+        let loaded = self.0.call_engine(|engine| engine.config()).await?.reload().map_err(|error| error_chain(&error));
         let result = self.0.call_engine(move |engine| engine.reload(loaded, apply, dry_run, Some(&actor))).await?;
         Ok(Response::new(responses::reload_response(result)))
     }

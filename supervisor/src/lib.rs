@@ -18,7 +18,6 @@ pub mod console;
 pub mod control;
 pub mod early_stop;
 pub mod engine;
-pub mod error_chain;
 mod hash;
 pub mod metrics;
 pub mod node_dirs;

@@ -14,6 +14,7 @@ use futures_util::StreamExt;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::sync::{mpsc, oneshot};
 use tonic::service::Routes;
+use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::installation;
 use wk_node::password::PasswordFile;
@@ -29,7 +30,6 @@ use crate::control::{AuthGuard, ControlService, ControlState, NodeService, ident
 use crate::engine::cgroup::Cgroups;
 use crate::engine::control_sockets::{SocketKind, connections};
 use crate::engine::{Engine, EngineParts, sandbox, sys};
-use crate::error_chain::format_chain;
 use crate::metrics::Counters;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::observe::events::{EventHub, Journal};
@@ -148,7 +148,7 @@ pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
     let mut console = Console::new(env.get("NO_COLOR").is_some_and(|v| !v.is_empty()), waiter.map(File::from));
     let prepared = prepare(&options, env, handover, &mut passed_fds, &mut console);
     let (config, (node_dirs, predecessor), sockets, log) = prepared.inspect_err(|error| {
-        console.write_to_waiter(&format_chain(error));
+        console.write_to_waiter(&error_chain(error));
         console.release_waiter(error.exit().code());
     })?;
     if config.settings.needs_initial_password() {

@@ -9,7 +9,6 @@ mod last_backup;
 mod part_writer;
 
 use std::collections::BTreeSet;
-use std::error::Error as _;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use wk_backup::{BaseBackup, FORMAT_VERSION, Manifest, Writer, total_size};
 use wk_base::clock::unix_ms_u64;
+use wk_base::error::error_chain;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{DataDb, StoreError, can_hard_link};
 use wk_telemetry::IntGauge;
@@ -64,11 +64,7 @@ pub enum BackupError {
 impl BackupError {
     /// Converts the error, with all its causes, for the operator.
     fn to_status(&self) -> Status {
-        let (mut text, mut cause) = (self.to_string(), self.source());
-        while let Some(error) = cause {
-            text = format!("{text}: {error}");
-            cause = error.source();
-        }
+        let text = error_chain(self);
         match self {
             Self::DiskFull(_) => Status::aborted(text),
             Self::Cancelled => Status::unavailable(text),

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use wk_base::error::error_chain;
 use wk_config::Env;
 use wk_ctl::installation::UNIT_DIRS;
 use wk_ctl::paint::Paint;
 use wk_ctl::{GraphFormat, graph, report};
 use wk_supervisor::config::ConfigSource;
-use wk_supervisor::error_chain::format_chain;
 use wk_supervisor::service::{self, Options};
 use wk_supervisor::systemd::generate::{self, GenerateError};
 use wk_supervisor::takeover::reap::{self, ReapResult};
@@ -157,7 +157,7 @@ fn main() -> ExitCode {
         Ok(exit) => exit.into(),
         Err(error) => {
             // A write error means that standard error is closed.
-            writeln!(io::stderr(), "wksupervisor: {}", format_chain(&error)).unwrap_or_default();
+            writeln!(io::stderr(), "wksupervisor: {}", error_chain(&error)).unwrap_or_default();
             error.exit().into()
         }
     }
@@ -169,7 +169,7 @@ fn generator_exit_code(result: Result<(), GenerateError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            writeln!(io::stderr(), "wukongim-generator: {}", format_chain(&error)).unwrap_or_default();
+            writeln!(io::stderr(), "wukongim-generator: {}", error_chain(&error)).unwrap_or_default();
             Exit::BadConfig.into()
         }
     }

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use wk_base::error::error_chain;
 use wk_config::{ConfigError, Env};
 
 use super::finding::{Finding, error, existing_ancestor, passed, warning};
 use super::run_as::{Permission, RunAs};
 use crate::config::{Config, ConfigSource, LoadError};
-use crate::error_chain::format_chain;
 
 /// Returns the findings, the configuration, and whether a node would run with it. An invalid configuration is read
 /// again without the invalid keys. If the file is missing or is not YAML, no configuration is returned.
@@ -85,7 +85,7 @@ fn error_findings(err: &LoadError) -> Vec<Finding> {
         LoadError::UnknownGroup { key, .. } => {
             vec![error("configuration", err.to_string(), format!("create the group with groupadd, or correct {key}"))]
         }
-        other => vec![error("configuration", format_chain(other), "see the message")],
+        other => vec![error("configuration", error_chain(other), "see the message")],
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use wk_base::error::error_chain;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, Exit, InstanceName};
 
@@ -28,11 +29,7 @@ impl Engine {
         self.notifier.notify_reloading();
         let config = self.config.clone();
         self.tasks.spawn(async move {
-            Msg::ConfigLoaded(
-                run_blocking(move || config.reload().map(Box::new))
-                    .await
-                    .map_err(|e| crate::error_chain::format_chain(&e)),
-            )
+            Msg::ConfigLoaded(run_blocking(move || config.reload().map(Box::new)).await.map_err(|e| error_chain(&e)))
         });
     }
 
@@ -98,7 +95,7 @@ impl Engine {
         let changes = diff(&self.config.json, &new.json);
         let new = new
             .with_pinned_keys(&pinned_values(&self.config.json))
-            .map_err(|e| Refusal::new(Exit::BadConfig, crate::error_chain::format_chain(&e)))?;
+            .map_err(|e| Refusal::new(Exit::BadConfig, error_chain(&e)))?;
         new.spec.check().map_err(|e| Refusal::new(Exit::BadConfig, e.to_string()))?;
         let warnings = new.warnings.clone();
         let mut stale = self.stale_instances(&new);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Instant;
 
 use wk_base::clock::monotonic_us;
+use wk_base::error::error_chain;
 
 use super::Engine;
 use crate::config::Config;
@@ -85,7 +86,7 @@ impl StateFiles {
             Ok(()) => self.epoch = epoch,
             Err(err) if self.failed_epoch != epoch => {
                 self.failed_epoch = epoch;
-                let text = crate::error_chain::format_chain(&err);
+                let text = error_chain(&err);
                 tracing::error!(epoch, text, "epoch not saved, node table held back");
                 return Some(text);
             }

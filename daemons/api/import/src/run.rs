@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
+use wk_base::error::error_chain;
 use wk_config::Retention;
 use wk_proto::api::v1::ImportPhase;
 use wk_types::Exit;
@@ -62,8 +63,7 @@ impl ImportError {
 
     /// Text for the operator, with the cause and what to do.
     pub(super) fn operator_text(&self) -> String {
-        let causes = std::iter::successors(std::error::Error::source(self), |err| err.source());
-        let text = causes.fold(self.to_string(), |text, cause| format!("{text}: {cause}"));
+        let text = error_chain(self);
         match self {
             Self::Source(SourceError::Unauthorized) => {
                 format!("{text}: give its `managerToken` with --token or in WK_IMPORT_TOKEN")

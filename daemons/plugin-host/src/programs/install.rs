@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use reqwest::redirect::{Action, Attempt, Policy};
 use reqwest::{Client, ClientBuilder, NoProxy, Proxy, StatusCode, Url};
 use ring::digest::{Context, SHA256};
+use wk_base::error::error_chain;
 use wk_base::file::{AtomicFile, MODE_DEFAULT};
 
 use super::scanner::{PROGRAM_EXTENSION, host_platform};
@@ -35,18 +36,6 @@ pub(crate) enum InstallError {
     ChecksumMismatch(String),
     #[error("it cannot be stored: {0}")]
     Store(#[from] io::Error),
-}
-
-/// Returns the error with all its causes, because the outermost text has few details.
-fn error_chain(err: &reqwest::Error) -> String {
-    let mut text = err.to_string();
-    let mut next = std::error::Error::source(err);
-    while let Some(cause) = next {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        next = cause.source();
-    }
-    text
 }
 
 /// How a download connects, for error texts.

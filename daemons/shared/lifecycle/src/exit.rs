@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::fmt;
 
+use wk_base::error::error_chain;
 pub use wk_types::Exit;
 
 /// Error that ends a daemon, with its exit code. The `?` operator converts any error into one with [`Exit::Failed`].
@@ -22,14 +23,7 @@ impl Failure {
     /// Returns the cause and all causes below it, joined by `: `.
     #[must_use]
     pub fn error_chain(&self) -> String {
-        let mut text = self.source.to_string();
-        let mut next = self.source.source();
-        while let Some(error) = next {
-            text.push_str(": ");
-            text.push_str(&error.to_string());
-            next = error.source();
-        }
-        text
+        error_chain(&*self.source)
     }
 }
 

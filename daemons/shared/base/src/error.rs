@@ -1,0 +1,39 @@
+//! Formats an error with its causes.
+
+use std::error::Error;
+use std::iter::successors;
+
+/// Returns the error and all its causes, joined by `: `. A cause whose text is already there is left out, because some
+/// errors repeat their source.
+pub fn error_chain(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    for cause in successors(error.source(), |&cause| cause.source()).map(ToString::to_string) {
+        if !text.contains(&cause) {
+            text.push_str(": ");
+            text.push_str(&cause);
+        }
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("{text}")]
+    struct Outer<E> {
+        text: &'static str,
+        source: E,
+    }
+
+    #[test]
+    fn joins_causes_without_repeating_them() {
+        let root = || std::io::Error::other("disk full");
+        assert_eq!(error_chain(&root()), "disk full");
+        for text in ["write", "write: disk full"] {
+            let error = Outer { text: "save", source: Outer { text, source: root() } };
+            assert_eq!(error_chain(&error), "save: write: disk full");
+        }
+    }
+}

@@ -24,6 +24,7 @@ const FILES: [&str; 15] = [
 /// Protocol between nodes.
 const PEER_FILE: &str = "wk/peer/v1/peer.proto";
 const SERDE_ATTRIBUTES: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
+const DESERIALIZE_ATTRIBUTES: &str = "#[derive(serde::Deserialize)] #[serde(default)]";
 
 fn main() -> Result<(), Box<dyn Error>> {
     for file in FILES.into_iter().chain([PEER_FILE]) {
@@ -62,13 +63,26 @@ fn main() -> Result<(), Box<dyn Error>> {
         // JSON for `wkctl -o json` and for the event file. Codes and messages of refusals are skipped, because `wkctl`
         // prints them separately.
         .type_attribute(".wk.supervisor.v1", "#[derive(serde::Serialize)]")
-        .type_attribute(".wk.supervisor.v1.Event", "#[derive(serde::Deserialize)] #[serde(default)]")
+        .type_attribute(".wk.supervisor.v1.Event", DESERIALIZE_ATTRIBUTES)
         .field_attribute(".wk.supervisor.v1.PlanReply.code", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.PlanReply.message", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.WhyReply.code", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.WhyReply.message", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.Component.why", "#[serde(skip)]")
         .field_attribute(".wk.supervisor.v1.OpEnd.partial", "#[serde(skip)]")
+        // Fields for the manager. They are not part of the JSON of `wkctl`.
+        .field_attribute(".wk.supervisor.v1.InstanceStatus.lacks_requirement", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.InstanceStatus.waits_for", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.InstanceStatus.next_attempt_ms", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.OpEvent.verified", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.PlanStep.instances", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.WhyReply.cause", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.LastExit.from_outside", "#[serde(skip)]")
+        .field_attribute(".wk.supervisor.v1.ReloadReply.problems", "#[serde(skip)]")
+        // The supervisor adds the details to the lines of its event file.
+        .field_attribute(".wk.supervisor.v1.Event.details", "#[serde(skip_serializing)]")
+        .type_attribute(".wk.supervisor.v1.EventDetails", DESERIALIZE_ATTRIBUTES)
+        .type_attribute(".wk.supervisor.v1.Caller", DESERIALIZE_ATTRIBUTES)
         .compile_fds(files)?;
     Ok(())
 }

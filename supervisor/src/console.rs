@@ -9,6 +9,7 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
 use crate::output_queue::OutputQueue;
+use crate::table::LineKind;
 use wk_ctl::paint::Paint;
 use wk_ctl::report;
 
@@ -107,17 +108,17 @@ impl Console {
     }
 
     /// Prints a message about one instance.
-    pub fn print_instance(&mut self, name: InstanceName, is_failure: bool, text: &str) {
-        let symbol = match (is_failure, text.starts_with("ready")) {
-            (true, _) => self.paint.error("✗"),
-            (false, true) => self.paint.success("●"),
-            (false, false) => self.paint.warn("○"),
+    pub fn print_instance(&mut self, name: InstanceName, kind: LineKind, text: &str) {
+        let symbol = match kind {
+            LineKind::Failure => self.paint.error("✗"),
+            LineKind::Ready => self.paint.success("●"),
+            LineKind::Info => self.paint.warn("○"),
         };
         self.print_line(&format!("{symbol} {name} {text}"));
     }
 
-    /// Prints the end of an operation.
-    pub fn print_op_end(&mut self, end: &pb::OpEnd, addresses: &[String]) {
+    /// Prints the end of an operation. With `is_ready`, also says how to reach the node.
+    pub fn print_op_end(&mut self, end: &pb::OpEnd, is_ready: bool, addresses: &[String]) {
         let text = report::op_end_details(end);
         if !text.is_empty() {
             self.print_line(&format!("\n{text}\n"));
@@ -125,7 +126,7 @@ impl Console {
         if end.code == 0 {
             let message = self.paint.success(&end.message);
             self.print_line(&message);
-            if end.message == "ready" {
+            if is_ready {
                 for address in addresses {
                     self.print_line(&format!("  {address}"));
                 }

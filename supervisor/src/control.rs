@@ -17,8 +17,10 @@ use wk_proto::supervisor::v1 as pb;
 use wk_proto::supervisor::v1::supervisor_server::Supervisor;
 use wk_types::{Daemon, Exit, InstanceName};
 
+use crate::config::LoadError;
 use crate::control::roles::Actor;
 use crate::engine::{InstanceCommand, Snapshot};
+use crate::error_chain::format_chain;
 use crate::resource_limits::{METRICS_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
 use crate::table::{InstanceView, NodeState, OpKind, Refusal, Request, State, severity};
 use shared::BoxStream;
@@ -292,9 +294,15 @@ impl Supervisor for ControlService {
         let actor = peer::actor(&request);
         let pb::ReloadRequest { apply, dry_run } = request.into_inner();
         // Read the configuration on this thread, so that a slow disk cannot block the engine.
-        let loaded = self.0.call_engine(|engine| engine.config()).await?.reload().map_err(|error| error_chain(&error));
+        let loaded = self.0.call_engine(|engine| engine.config()).await?.reload();
+        let problems = match &loaded {
+            Ok(_) => Vec::new(),
+            Err(LoadError::Config(error)) => error.problems.iter().map(ToString::to_string).collect(),
+            Err(error) => vec![error_chain(error)],
+        };
+        let loaded = loaded.map_err(|error| error_chain(&error));
         let result = self.0.call_engine(move |engine| engine.reload(loaded, apply, dry_run, Some(&actor))).await?;
-        Ok(Response::new(responses::reload_response(result)))
+        Ok(Response::new(pb::ReloadReply { problems, ..responses::reload_response(result) }))
     }
 
     type EventsStream = BoxStream<pb::Event>;

@@ -132,6 +132,16 @@ pub enum ReexecOutcome {
     Failed(String),
 }
 
+/// What a line about an instance reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LineKind {
+    /// Its process has become ready.
+    Ready,
+    /// A crash or another failure.
+    Failure,
+    Info,
+}
+
 /// Result of a liveness check, or of a probe, which is several checks in a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProbeResult {
@@ -174,14 +184,15 @@ pub enum Action {
         instance: Option<InstanceName>,
         text: String,
     },
+    /// Like `OpText`, for the line which says that the new process of an instance has been ready for long enough.
+    OpVerified { op: u64, instance: InstanceName, text: String },
     /// Report the end of an operation.
     OpEnd(u64, Box<OpResult>),
     /// Write a line to the event log.
     LogInstance {
         /// Instance that the line is about.
         instance: InstanceName,
-        /// Whether it is a crash or failure.
-        is_failure: bool,
+        kind: LineKind,
         text: String,
     },
     /// Count a crash.
@@ -388,9 +399,13 @@ impl ProcessTable {
     }
 
     fn log_instance(&mut self, instance: InstanceName, is_failure: bool, text: String) {
+        self.log_line(instance, if is_failure { LineKind::Failure } else { LineKind::Info }, text);
+    }
+
+    fn log_line(&mut self, instance: InstanceName, kind: LineKind, text: String) {
         let op_ids = self.ops.for_instance(instance).map(Op::id);
         self.actions.extend(op_ids.map(|op| Action::OpText { op, instance: Some(instance), text: text.clone() }));
-        self.actions.push(Action::LogInstance { instance, is_failure, text });
+        self.actions.push(Action::LogInstance { instance, kind, text });
     }
 
     fn enforce_deadlines(&mut self, now: Time) {

@@ -6,7 +6,7 @@ use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::limits::client_fd_limit;
 
-use crate::event_format::state_name;
+use crate::event_format::{HELD_REASON, state_name};
 use crate::humanize::{format_bytes, format_duration, format_usage};
 use crate::paint::Paint;
 use crate::report::{Row, fit_columns};
@@ -243,8 +243,9 @@ fn restarts_text(count: u32, ago_ms: u64) -> String {
 pub(crate) fn reason(instance: &pb::InstanceStatus) -> String {
     let mut parts: Vec<String> = Vec::new();
     parts.extend((!instance.why.is_empty()).then(|| instance.why.clone()));
-    parts.extend((instance.crash_loop && !instance.why.contains("crash loop")).then(|| "crash loop".to_owned()));
-    parts.extend((instance.held && !instance.why.contains("held")).then(|| "held by an operator".to_owned()));
+    // During a backoff, the reason names the crash loop already.
+    parts.extend((instance.crash_loop && instance.state() != State::Backoff).then(|| "crash loop".to_owned()));
+    parts.extend((instance.held && !instance.why.contains(HELD_REASON)).then(|| HELD_REASON.to_owned()));
     parts.extend(
         (!instance.means_why.is_empty()).then(|| format!("works by {}: {}", instance.means, instance.means_why)),
     );

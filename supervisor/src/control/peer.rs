@@ -23,7 +23,7 @@ use wk_types::Daemon;
 use crate::control::ancestry::ancestry;
 use crate::control::roles::{AccessPolicy, Actor, Peer, is_allowed_for_manager, is_node_process, required_role};
 use crate::engine::{Snapshot, sys};
-use crate::observe::events::{EventCause, EventHub};
+use crate::observe::events::{EventCause, EventHub, new_event};
 use crate::table::InstanceView;
 
 /// A connection and its identified peer.
@@ -160,14 +160,8 @@ impl<S> AuthGuard<S> {
         };
         let actor = peer.to_string();
         tracing::warn!(actor, text, "call refused");
-        self.events.push(pb::Event {
-            wall_ms: wk_base::clock::unix_ms(),
-            actor,
-            kind: "denied".into(),
-            cause: EventCause::Denied.name().into(),
-            text: text.clone(),
-            ..Default::default()
-        });
+        let event = new_event(Some(peer), "denied", EventCause::Denied, text.clone(), pb::EventDetails::default());
+        self.events.push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
         Some(Status::permission_denied(text))
     }
 }

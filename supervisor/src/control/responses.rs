@@ -91,6 +91,9 @@ impl ControlState {
             adopted: view.adopted,
             means: view.capabilities.means.clone(),
             means_why: view.capabilities.means_why.clone(),
+            lacks_requirement: Some(view.lacks_requirement),
+            waits_for: view.waits_for.map_or_else(String::new, |name| name.to_string()),
+            next_attempt_ms: view.next_attempt.map(|d| millis(d.saturating_sub(age))),
         }
     }
 
@@ -119,6 +122,7 @@ impl ControlState {
             backoff_reset_ms: Some(millis(explanation.backoff.reset_after.0)),
             crashes: view.crashes,
             next_attempt_ms: view.next_attempt.map(millis),
+            cause: view.failure.map_or_else(String::new, |cause| cause.name().to_owned()),
         }
     }
 }
@@ -160,7 +164,8 @@ fn last_exit_to_proto(last_exit: &LastExit, ago: Duration) -> pb::LastExit {
         Exit::Unknown => (None, None, false),
     };
     let (up_ms, ago_ms) = (millis(last_exit.uptime), millis(ago));
-    pb::LastExit { generation: last_exit.generation, code, signal, core, up_ms, ago_ms, text: last_exit.text() }
+    let (text, from_outside) = (last_exit.text(), last_exit.is_from_outside());
+    pb::LastExit { generation: last_exit.generation, code, signal, core, up_ms, ago_ms, text, from_outside }
 }
 
 pub(crate) fn plan_response(planned: Result<pb::PlanReply, Refusal>) -> pb::PlanReply {

@@ -15,7 +15,7 @@ use wk_types::{Exit, InstanceName};
 use super::ControlState;
 use crate::config::Config;
 use crate::control::roles::Actor;
-use crate::observe::events::EventCause;
+use crate::observe::events::{EventCause, new_event};
 use crate::resource_limits::METRICS_TIMEOUT;
 use crate::table::Refusal;
 
@@ -107,18 +107,19 @@ impl ControlState {
         if succeeded.is_empty() {
             return Err(Refusal::new(Exit::Temporary, format!("no answer from {}", join_names(failed))));
         }
+        let mut details = pb::EventDetails {
+            command: pb::CommandKind::LogLevel.into(),
+            level: level.clone(),
+            names: succeeded.iter().map(|(name, _)| name.clone()).collect(),
+            ..Default::default()
+        };
         let mut text = format!("log level {level} for {} s: {}", duration.as_secs(), join_names(succeeded));
         if !failed.is_empty() {
-            text.push_str(&format!("; no answer from {}", join_names(failed)));
+            details.result = format!("no answer from {}", join_names(failed));
+            text = format!("{text}; {}", details.result);
         }
-        self.events.push(pb::Event {
-            wall_ms: wk_base::clock::unix_ms(),
-            actor: actor.to_string(),
-            kind: "command".into(),
-            cause: EventCause::Command.name().into(),
-            text: text.clone(),
-            ..Default::default()
-        });
+        let event = new_event(Some(actor.as_ref()), "command", EventCause::Command, text.clone(), details);
+        self.events.push(pb::Event { wall_ms: wk_base::clock::unix_ms(), ..event });
         Ok(text)
     }
 }

@@ -6,10 +6,10 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::{Exit, InstanceName};
 
 use super::Engine;
-use crate::observe::events::EventCause;
+use crate::observe::events::{EventCause, new_event};
 use crate::observe::logs;
 use crate::observe::timing::StartTiming;
-use crate::table::{Action, OpResult, ProcessEvent};
+use crate::table::{Action, LineKind, OpResult, ProcessEvent};
 
 impl Engine {
     /// Carries out actions, and the further actions that result from them.
@@ -48,14 +48,15 @@ impl Engine {
                 self.children.signal(name, generation, step);
             }
             Action::Quiesce { op, deadline } => self.children.quiesce(op, deadline),
-            Action::OpText { op, instance, text } => self.on_op_text(op, instance, text),
+            Action::OpText { op, instance, text } => self.on_op_text(op, instance, text, false),
+            Action::OpVerified { op, instance, text } => self.on_op_text(op, Some(instance), text, true),
             Action::OpEnd(op, end) => {
                 // Publish the status first, so that it is up to date when the caller learns that the operation has
                 // ended.
                 self.publish();
                 self.on_op_end(op, *end);
             }
-            Action::LogInstance { instance, is_failure, text } => self.log_instance(instance, is_failure, &text),
+            Action::LogInstance { instance, kind, text } => self.log_instance(instance, kind, &text),
             Action::RecordCrash(_, cause) => self.counters.record_crash(&cause),
             Action::ReportCrashLoop(name, cause) => self.report_crash_loop(name, &cause),
             Action::Escalate(name) => {
@@ -68,16 +69,16 @@ impl Engine {
         false
     }
 
-    fn log_instance(&mut self, name: InstanceName, is_failure: bool, text: &str) {
-        if is_failure {
+    fn log_instance(&mut self, name: InstanceName, kind: LineKind, text: &str) {
+        if kind == LineKind::Failure {
             tracing::warn!(%name, text, "instance");
         } else {
             tracing::info!(%name, text, "instance");
         }
-        self.console.print_instance(name, is_failure, text);
+        self.console.print_instance(name, kind, text);
     }
 
-    fn on_op_text(&mut self, op: u64, instance: Option<InstanceName>, text: String) {
+    fn on_op_text(&mut self, op: u64, instance: Option<InstanceName>, text: String, is_verified: bool) {
         if instance.is_none() {
             self.console.print_line(&text);
         }
@@ -85,6 +86,7 @@ impl Engine {
             op,
             instance: instance.map_or_else(String::new, |n| n.to_string()),
             text,
+            verified: Some(is_verified),
             ..Default::default()
         };
         self.operations.publish(op, event);
@@ -114,13 +116,10 @@ impl Engine {
         }
         let kind = request.as_ref().map_or("operation", |r| r.kind.name());
         let text = format!("operation {op}: {kind} ended with {}: {}", result.code(), result.message);
-        self.record_event(
-            None,
-            "operation",
-            request.as_ref().map_or(EventCause::Supervisor, |r| EventCause::for_op(r.kind)),
-            None,
-            text,
-        );
+        let cause = request.as_ref().map_or(EventCause::Supervisor, |r| EventCause::for_op(r.kind));
+        let details =
+            pb::EventDetails { op, code: Some(result.code()), result: result.message.clone(), ..Default::default() };
+        self.send_event(new_event(None, "operation", cause, text, details));
         if let Some(timing) =
             result.timing.as_ref().filter(|_| request.as_ref().is_some_and(crate::table::Request::is_whole_node))
         {
@@ -128,9 +127,9 @@ impl Engine {
         }
         let log_tail = self.log_tails(&result.failed);
         let partial = request.as_ref().is_some_and(|r| !r.is_whole_node());
-        let exit = result.exit;
+        let (exit, is_ready) = (result.exit, result.is_ready);
         let result = pb::OpEnd { partial, ..op_result_to_proto(result, log_tail) };
-        self.console.print_op_end(&result, &self.addresses());
+        self.console.print_op_end(&result, is_ready, &self.addresses());
         self.operations.publish(
             op,
             pb::OpEvent {

@@ -1,5 +1,6 @@
 //! Commands from the control thread.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -10,7 +11,7 @@ use wk_types::{Exit, InstanceName};
 use super::{Engine, Msg};
 use crate::config_diff::parse_values;
 use crate::control::roles::Actor;
-use crate::observe::events::EventCause;
+use crate::observe::events::{EventCause, new_event};
 use crate::observe::logs::LogPosition;
 use crate::table::cause::SentSignal;
 use crate::table::plan::StartEstimates;
@@ -31,6 +32,18 @@ pub enum InstanceCommand {
     /// Send a signal. After SIGKILL, the instance is restarted after this time. `None`: after the same delay as for a
     /// crash.
     Signal(i32, Option<Duration>),
+}
+
+impl InstanceCommand {
+    fn event_details(self) -> pb::EventDetails {
+        let (command, signal) = match self {
+            Self::Hold => (pb::CommandKind::Hold, 0),
+            Self::Unhold => (pb::CommandKind::Unhold, 0),
+            Self::Reset => (pb::CommandKind::Reset, 0),
+            Self::Signal(signal, _) => (pb::CommandKind::Signal, signal),
+        };
+        pb::EventDetails { command: command.into(), signal, ..Default::default() }
+    }
 }
 
 /// Explanation of an instance's state.
@@ -68,13 +81,7 @@ impl Engine {
     pub(crate) fn cancel(&mut self, op: u64, actor: &Actor) -> Result<String, Refusal> {
         let result = self.table.cancel(self.now(), op, &actor.to_string());
         if let Ok(text) = &result {
-            self.record_event(
-                Some(actor),
-                "command",
-                EventCause::Command,
-                None,
-                format!("operation {op} cancelled: {text}"),
-            );
+            self.record_cancel(Some(actor), format!("operation {op} cancelled: {text}"), text);
         }
         result
     }
@@ -112,14 +119,14 @@ impl Engine {
     /// Cancels an operation whose caller has disconnected (`--cancel-on-disconnect`).
     pub(super) fn on_caller_disconnect(&mut self, op: u64) {
         if let Ok(text) = self.table.cancel(self.now(), op, "the end of its caller") {
-            self.record_event(
-                None,
-                "command",
-                EventCause::Command,
-                None,
-                format!("operation {op} cancelled, its caller has left: {text}"),
-            );
+            self.record_cancel(None, format!("operation {op} cancelled, its caller has left: {text}"), &text);
         }
+    }
+
+    fn record_cancel(&self, actor: Option<&Actor>, text: String, result: &str) {
+        let details =
+            pb::EventDetails { command: pb::CommandKind::Cancel.into(), result: result.into(), ..Default::default() };
+        self.send_event(new_event(actor.map(Arc::as_ref), "command", EventCause::Command, text, details));
     }
 
     pub(super) fn begin_op(&mut self, request: Request) -> Result<u64, Refusal> {
@@ -150,19 +157,15 @@ impl Engine {
         }
         if self.operations.request(id).is_none() {
             self.operations.insert(id, &request, actor);
-            let targets = match request.kind {
-                OpKind::Scale(daemon, slots) => format!("{daemon}={slots}"),
-                _ if request.params.names.is_empty() => "everything".to_owned(),
-                _ => request.params.names.join(", "),
+            let names = match request.kind {
+                OpKind::Scale(daemon, slots) => vec![format!("{daemon}={slots}")],
+                _ => request.params.names.clone(),
             };
+            let targets = if names.is_empty() { "everything".to_owned() } else { names.join(", ") };
             let cause = EventCause::for_op(request.kind);
-            self.record_event(
-                actor,
-                "operation",
-                cause,
-                None,
-                format!("operation {id}: {} {targets}", request.kind.name()),
-            );
+            let text = format!("operation {id}: {} {targets}", request.kind.name());
+            let details = pb::EventDetails { op: id, names, ..Default::default() };
+            self.send_event(new_event(actor.map(Arc::as_ref), "operation", cause, text, details));
         }
         Ok(id)
     }
@@ -187,7 +190,8 @@ impl Engine {
                 InstanceCommand::Signal(signal, _) => format!("signal {signal} sent"),
                 _ => verb.to_owned(),
             };
-            self.record_event(Some(actor), "command", EventCause::Command, Some(*name), text);
+            let event = new_event(Some(actor.as_ref()), "command", EventCause::Command, text, command.event_details());
+            self.send_event_for(Some(*name), event);
         }
         // Publish first, so that a caller that asks for the status after the response sees the change.
         self.publish();

@@ -12,7 +12,7 @@ use wk_types::{Daemon, InstanceName};
 
 use super::{Engine, Snapshot};
 use crate::control::roles::Actor;
-use crate::observe::events::EventCause;
+use crate::observe::events::{EventCause, new_event};
 use crate::observe::timing::StartTiming;
 use crate::resource_limits::ADOPT_CONFIRM_TIMEOUT;
 use crate::table::NodeState;
@@ -145,15 +145,18 @@ impl Engine {
         instance: Option<InstanceName>,
         text: String,
     ) {
-        let generation = instance.map_or(0, |name| self.children.generation(name));
+        self.send_event_for(
+            instance,
+            new_event(actor.map(Arc::as_ref), kind, cause, text, pb::EventDetails::default()),
+        );
+    }
+
+    /// Sends an event about an instance, or about the whole node.
+    pub(super) fn send_event_for(&self, instance: Option<InstanceName>, event: pb::Event) {
         self.send_event(pb::Event {
-            actor: actor.map_or_else(String::new, ToString::to_string),
-            kind: kind.into(),
             instance: instance.map_or_else(String::new, |n| n.to_string()),
-            generation,
-            cause: cause.name().into(),
-            text,
-            ..Default::default()
+            generation: instance.map_or(0, |name| self.children.generation(name)),
+            ..event
         });
     }
 

@@ -15,9 +15,6 @@ use crate::engine::blocking::run_blocking;
 use crate::observe::events::EventCause;
 use crate::table::{OpKind, Refusal, Request};
 
-/// End of the message about a refused configuration.
-const OLD_CONFIG_SUFFIX: &str = "; the old configuration holds";
-
 impl Engine {
     /// The present configuration.
     pub(crate) fn config(&self) -> Arc<Config> {
@@ -40,10 +37,9 @@ impl Engine {
                 self.console.print_line(&format!("reload: {}", reply.message));
                 reply.warnings.iter().for_each(|warning| self.console.print_line(&format!("warning: {warning}")));
             }
-            Err(refusal) => self.console.print_line(&format!(
-                "reload refused, the old configuration holds: {}",
-                refusal.message.trim_end_matches(OLD_CONFIG_SUFFIX)
-            )),
+            Err(refusal) => {
+                self.console.print_line(&format!("reload refused, the old configuration holds: {}", refusal.message))
+            }
         }
         // systemd waits for the end of the reload, whatever the result is.
         self.notifier.notify_reloaded();
@@ -75,7 +71,10 @@ impl Engine {
                     format!("configuration refused, the old one holds: {}", refusal.message),
                 );
             }
-            refusal.message += OLD_CONFIG_SUFFIX;
+            // After a signal, the line on the console says this already.
+            if actor.is_some() {
+                refusal.message += "; the old configuration holds";
+            }
         }
         if actor.is_some() {
             self.notifier.notify_reloaded();
@@ -137,7 +136,8 @@ impl Engine {
             op = self.begin_op(roll_request(&stale))?;
             message = format!("{message}; operation {op} rolls {}{disconnects}", daemon_names(&stale).join(", "));
         }
-        Ok(pb::ReloadReply { code: 0, message, changes: changes.iter().map(Change::to_proto).collect(), op, warnings })
+        let changes = changes.iter().map(Change::to_proto).collect();
+        Ok(pb::ReloadReply { message, changes, op, warnings, ..Default::default() })
     }
 
     /// Makes the daemons with TLS read their certificate again. False: there are none.

@@ -20,6 +20,7 @@ use tokio::sync::{broadcast, mpsc};
 use wk_ctl::event_format::event_json;
 use wk_proto::supervisor::v1 as pb;
 
+use crate::control::roles::Peer;
 use crate::metrics::Counters;
 use crate::resource_limits::{EVENT_FILE_BYTES_MAX, EVENT_LAG_MAX, EVENT_RING_CAPACITY};
 use crate::table::OpKind;
@@ -98,6 +99,29 @@ impl EventCause {
     /// Reason for the events that a crash causes.
     pub fn for_crash(cause: &crate::table::cause::Cause) -> Self {
         cause.label().parse().unwrap_or(Self::Unknown)
+    }
+}
+
+/// Creates an event without a time or an instance. `actor`: who caused it; `None`: the supervisor itself.
+pub fn new_event(
+    actor: Option<&Peer>,
+    kind: &str,
+    cause: EventCause,
+    text: String,
+    details: pb::EventDetails,
+) -> pb::Event {
+    let caller = actor.map(|peer| pb::Caller {
+        uid: peer.uid,
+        program: peer.comm.clone(),
+        operator: peer.operator.clone().unwrap_or_default(),
+    });
+    pb::Event {
+        actor: actor.map_or_else(String::new, ToString::to_string),
+        kind: kind.into(),
+        cause: cause.name().into(),
+        text,
+        details: Some(pb::EventDetails { caller, ..details }),
+        ..Default::default()
     }
 }
 
@@ -262,7 +286,11 @@ fn append(path: &Path, event: &pb::Event) -> io::Result<()> {
         file.read_exact_at(&mut last, len - 1)?;
     }
     let separator = if last == [b'\n'] { "" } else { "\n" };
-    file.write_all(format!("{separator}{}\n", event_json(event)).as_bytes())
+    let mut json = event_json(event);
+    if let Some(details) = &event.details {
+        json["details"] = serde_json::to_value(details)?;
+    }
+    file.write_all(format!("{separator}{json}\n").as_bytes())
 }
 
 #[cfg(test)]
@@ -307,6 +335,19 @@ mod tests {
             "each once, and no more than are kept"
         );
         assert_eq!(*reopened.subscribe().0[0], event(12));
+    }
+
+    #[test]
+    fn details_are_stored_but_not_printed() {
+        let dir = tempfile::tempdir().unwrap();
+        let caller = Some(pb::Caller { uid: 0, program: "wkctl".into(), operator: String::new() });
+        let details = pb::EventDetails { caller, code: Some(0), ..Default::default() };
+        let detailed = pb::Event { details: Some(details), ..event(2) };
+        assert_eq!(event_json(&detailed), event_json(&event(2)));
+        let path = dir.path().join("events.jsonl");
+        append(&path, &event(1)).unwrap();
+        append(&path, &detailed).unwrap();
+        assert_eq!(read_last_events(&path, HISTORY_READ_BYTES), [event(1), detailed]);
     }
 
     #[test]

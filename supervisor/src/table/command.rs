@@ -179,8 +179,15 @@ impl ProcessTable {
     }
 
     fn end_unstarted_op(&mut self, id: u64, exit: Exit, message: String) {
-        let op_result =
-            OpResult { exit, message, timing: None, stops: Vec::new(), quiesce_report: None, failed: Vec::new() };
+        let op_result = OpResult {
+            exit,
+            message,
+            is_ready: false,
+            timing: None,
+            stops: Vec::new(),
+            quiesce_report: None,
+            failed: Vec::new(),
+        };
         self.actions.push(Action::OpEnd(id, Box::new(op_result)));
     }
 

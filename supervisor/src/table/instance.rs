@@ -231,6 +231,11 @@ pub struct LastExit {
 }
 
 impl LastExit {
+    /// Whether an operator or another program has ended the process with a signal.
+    pub fn is_from_outside(&self) -> bool {
+        self.sent_signal.is_some() || !self.planned && matches!(self.exit, Exit::Signal { signal: 9 | 15, .. })
+    }
+
     /// Describes how the process ended, and who sent the signal if the supervisor did not decide to send it.
     pub fn text(&self) -> String {
         match (&self.sent_signal, self.exit) {
@@ -313,6 +318,15 @@ impl Instance {
     /// Whether a process exists or is being started.
     pub fn is_live(&self) -> bool {
         self.process.is_some() || matches!(self.inactive_state, InactiveState::Spawning)
+    }
+
+    /// The failure for which the instance has no process, or for which its process is being ended.
+    pub fn failure(&self) -> Option<&Cause> {
+        match (&self.process, &self.inactive_state) {
+            (Some(process), _) => process.termination.as_ref()?.cause.as_ref(),
+            (None, InactiveState::Backoff { cause, .. } | InactiveState::Failed(cause)) => Some(cause),
+            (None, _) => None,
+        }
     }
 
     /// The cause of the last crash, with the sender of a signal if it is known.

@@ -127,6 +127,7 @@ impl ProcessTable {
         let result = OpResult {
             exit: Exit::Success,
             message: String::new(),
+            is_ready: false,
             timing: None,
             stops: Vec::new(),
             quiesce_report: report,
@@ -379,6 +380,7 @@ impl ProcessTable {
         self.timing = Some(timing.clone());
         if let Some(op) = self.ops.get_mut(op.id) {
             op.result.timing = Some(timing);
+            op.result.is_ready = failed.is_empty() && exited.is_empty();
         }
         if !failed.is_empty() {
             self.fail_start(now, op, failed, false);

@@ -14,9 +14,6 @@ use crate::resource_limits::{FAST_DEADLINE, QUIESCE_DEADLINE, TERM_DEADLINE};
 
 mod roll;
 
-/// First word of the first step of a start.
-const SPAWN_PREFIX: &str = "spawn ";
-
 /// Times of the last starts, per daemon: from spawn until its health socket answered, and from activation to Ready.
 #[derive(Debug, Clone, Default)]
 pub struct StartEstimates(BTreeMap<Daemon, (Duration, Duration)>);
@@ -47,7 +44,7 @@ impl StartEstimates {
 /// One line of a plan. `at`: time since the operation began, `None` if unknown. `reason`: why the step is not taken
 /// earlier.
 fn step(at: Option<Duration>, action: String, reason: impl Into<String>) -> PlanStep {
-    PlanStep { at_us: at.map(micros), action, because: reason.into() }
+    PlanStep { at_us: at.map(micros), action, because: reason.into(), instances: String::new() }
 }
 
 fn median(mut times: Vec<Duration>) -> Duration {
@@ -69,8 +66,9 @@ impl ProcessTable {
             OpKind::Restart if request.is_stop_then_start() => {
                 let mut plan = self.plan_stop(request, &targets);
                 let mut start = self.plan_start(&targets, estimates, Duration::ZERO);
-                if let Some(spawn) = start.steps.iter_mut().find(|s| s.action.starts_with(SPAWN_PREFIX)) {
-                    spawn.action = format!("{SPAWN_PREFIX}{}", join_names(targets.iter().copied()));
+                // The first step of a start spawns the processes.
+                if let Some(spawn) = start.steps.first_mut() {
+                    spawn.action = format!("spawn {}", join_names(targets.iter().copied()));
                 }
                 let restart_steps = start.steps.into_iter().map(|s| PlanStep {
                     at_us: None,
@@ -108,7 +106,7 @@ impl ProcessTable {
         let spawned = targets.iter().filter(|n| !self.instances.get(n).is_some_and(Instance::is_live)).copied();
         plan.steps.push(step(
             Some(started_at),
-            format!("{SPAWN_PREFIX}{}", join_names(spawned)),
+            format!("spawn {}", join_names(spawned)),
             "processes can be spawned in any order",
         ));
         let mut ready_at: BTreeMap<Daemon, Option<Duration>> = BTreeMap::new();

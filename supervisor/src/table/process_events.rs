@@ -8,8 +8,8 @@ use wk_proto::supervisor::v1 as pb;
 use wk_types::InstanceName;
 
 use super::{
-    Action, InactiveState, LastExit, LiveProcess, Measurement, ProbeResult, ProcessEvent, ProcessTable, StopOutcome,
-    Termination, TerminationStep,
+    Action, InactiveState, LastExit, LineKind, LiveProcess, Measurement, ProbeResult, ProcessEvent, ProcessTable,
+    StopOutcome, Termination, TerminationStep,
 };
 use crate::resource_limits::MIN_READY_TIME;
 use crate::table::backoff::{Crash, Time};
@@ -103,7 +103,7 @@ impl ProcessTable {
             process.times.ready = Some(now);
             self.actions.push(Action::RecordMetric(name, Measurement::Started(process.times)));
             let text = format!("ready after {:.1} ms", (now.saturating_sub(process.times.spawn)).as_secs_f64() * 1e3);
-            self.log_instance(name, false, text);
+            self.log_line(name, LineKind::Ready, text);
         }
     }
 

@@ -121,6 +121,8 @@ pub struct OpResult {
     /// Exit code for `wkctl`.
     pub exit: wk_types::Exit,
     pub message: String,
+    /// A start has ended with the node ready.
+    pub is_ready: bool,
     /// Times of a start.
     pub timing: Option<StartTiming>,
     /// Rows of a stop or rollback, in order.

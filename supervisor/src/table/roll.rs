@@ -7,7 +7,7 @@ use wk_types::{Exit, InstanceName};
 
 use super::op::Op;
 use super::phase::{Phase, Replacement, Roll, Surge};
-use super::{InactiveState, Instance, LastExit, OpKind, ProcessTable, Request};
+use super::{Action, InactiveState, Instance, LastExit, OpKind, ProcessTable, Request};
 use crate::table::backoff::Time;
 
 impl ProcessTable {
@@ -95,14 +95,12 @@ impl ProcessTable {
             match self.verify_replacement(now, replacement, roll) {
                 Verdict::Failed(text) => return Err((replacement.name, text)),
                 Verdict::Verified if added => {
-                    self.emit_op_text(op.id, Some(replacement.name), "proved, takes its share".into())
+                    let text = "proved, takes its share".into();
+                    self.actions.push(Action::OpVerified { op: op.id, instance: replacement.name, text });
                 }
                 Verdict::Verified => {
-                    self.emit_op_text(
-                        op.id,
-                        Some(replacement.name),
-                        format!("proved ({} of {})", roll.done.len() + 1, op.targets.len()),
-                    );
+                    let text = format!("proved ({} of {})", roll.done.len() + 1, op.targets.len());
+                    self.actions.push(Action::OpVerified { op: op.id, instance: replacement.name, text });
                     roll.done.push(replacement.name);
                 }
                 Verdict::Skipped(_) if added => {}

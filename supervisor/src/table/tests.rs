@@ -263,6 +263,7 @@ impl Simulation {
             Action::ReportTransition(event) => self.transitions.push(*event),
             Action::Probe(..)
             | Action::OpText { .. }
+            | Action::OpVerified { .. }
             | Action::LogInstance { .. }
             | Action::RecordCrash(..)
             | Action::RecordMetric(..) => {}

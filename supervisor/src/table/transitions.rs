@@ -7,6 +7,7 @@ use wk_types::InstanceName;
 use super::{Action, InactiveState, Instance, OpKind, ProcessTable, State};
 use crate::observe::events::EventCause;
 use crate::table::backoff::Time;
+use crate::table::cause::{Cause, Exit};
 
 impl ProcessTable {
     /// Reports every instance whose state has changed since the last report.
@@ -25,10 +26,14 @@ impl ProcessTable {
         }
         let (cause, generation) = (self.transition_cause(instance, to), instance.generation);
         let text = self.view(now, name).map(|v| v.reason).unwrap_or_default();
+        let details = match instance.failure() {
+            Some(&Cause::Exit(Exit::Signal { signal, .. })) => Some(pb::EventDetails { signal, ..Default::default() }),
+            _ => None,
+        };
         if let Some(instance) = self.instances.get_mut(&name) {
             instance.reported_state = to;
         }
-        self.actions.push(transition_action(name, generation, [from, to], cause, text));
+        self.actions.push(transition_action(name, generation, [from, to], cause, text, details));
     }
 
     /// Reports that an instance is gone because its slot was removed.
@@ -40,6 +45,7 @@ impl ProcessTable {
                 [from, State::Down],
                 EventCause::Scale,
                 "worker removed".into(),
+                None,
             ));
         }
     }
@@ -56,9 +62,7 @@ impl ProcessTable {
         }
         match to {
             State::Down if self.held.contains(&instance.name) => EventCause::Command,
-            State::Exited => {
-                EventCause::for_crash(&crate::table::cause::Cause::Exit(crate::table::cause::Exit::Code(0)))
-            }
+            State::Exited => EventCause::for_crash(&Cause::Exit(Exit::Code(0))),
             State::Down => EventCause::Stop,
             State::Waiting | State::Blocked => EventCause::Dependency,
             State::Spawning | State::Starting => EventCause::Start,
@@ -85,6 +89,7 @@ fn transition_action(
     [from, to]: [State; 2],
     cause: EventCause,
     text: String,
+    details: Option<pb::EventDetails>,
 ) -> Action {
     Action::ReportTransition(Box::new(pb::Event {
         kind: "state".into(),
@@ -94,6 +99,7 @@ fn transition_action(
         to: state_name(to.into()),
         cause: cause.name().into(),
         text,
+        details,
         ..Default::default()
     }))
 }

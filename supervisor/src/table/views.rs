@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use wk_ctl::event_format::state_name;
+use wk_ctl::event_format::{HELD_REASON, state_name};
 use wk_node::table::TableHeader;
 use wk_proto::lifecycle::v1::ActivateReply;
 use wk_proto::node::v1 as node;
@@ -12,6 +12,7 @@ use super::{
     InactiveState, Instance, LastExit, LiveProcess, Op, OpKind, ProcessTable, QueuedRequest, State, TerminationStep,
     severity,
 };
+use crate::observe::events::EventCause;
 use crate::observe::timing::StartTiming;
 use crate::spec::NodeSpec;
 use crate::table::backoff::Time;
@@ -37,6 +38,12 @@ pub struct InstanceView {
     pub last_restart: Option<Duration>,
     /// Reason for the state. Empty only when Ready.
     pub reason: String,
+    /// The failure for which it is down or is being ended.
+    pub failure: Option<EventCause>,
+    /// Whether it is degraded only because a required daemon is not ready.
+    pub lacks_requirement: bool,
+    /// While it waits or is blocked: a required instance that is not ready, preferably one that has failed.
+    pub waits_for: Option<InstanceName>,
     /// Whether it is in a crash loop.
     pub crash_loop: bool,
     /// Whether the instance should run.
@@ -163,6 +170,15 @@ impl ProcessTable {
             restarts: instance.restarts,
             last_restart: instance.last_restart.map(|at| now.saturating_sub(at)),
             reason,
+            failure: instance.failure().map(EventCause::for_crash),
+            lacks_requirement: state == State::Degraded && process.is_some_and(|p| p.serving),
+            waits_for: match state {
+                State::Waiting | State::Blocked => self
+                    .unready_requirements(now, name)
+                    .min_by_key(|i| !matches!(i.inactive_state, InactiveState::Failed(_)))
+                    .map(|i| i.name),
+                _ => None,
+            },
             crash_loop: instance.backoff.crash_loop_since().is_some() && self.is_wanted(name),
             wanted: self.is_wanted(name),
             adopted: process.is_some_and(|p| p.adopted),
@@ -248,7 +264,7 @@ impl ProcessTable {
         };
         if self.held.contains(&instance.name) {
             let sep = if reason.is_empty() { "" } else { "; " };
-            reason = format!("held by an operator{sep}{reason}");
+            reason = format!("{HELD_REASON}{sep}{reason}");
         }
         (state, reason)
     }

@@ -36,6 +36,9 @@ impl PlanBuilder<'_> {
     /// Adds a step that ends when new processes have been ready for long enough.
     fn add_verified_step(&mut self, action: String, instances: &str, daemon: Daemon, reason: &str) {
         self.add_step(action, reason);
+        if let Some(step) = self.plan.steps.last_mut() {
+            instances.clone_into(&mut step.instances);
+        }
         self.precondition = format!("{instances} ready for {:?}", self.min_ready);
         self.at =
             self.at.and_then(|at| Some(at + self.estimates.ready_after(daemon, Duration::ZERO)? + self.min_ready));

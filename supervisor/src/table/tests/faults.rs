@@ -9,6 +9,7 @@ fn wait_reason_names_at_most_three_requirements() {
     sim.start();
     let reason = sim.table.view(sim.now, slot0(Daemon::PluginHost)).unwrap().reason;
     assert_eq!(reason, "waits for cluster@0, gateway@0, api@0 and 3 more");
+    assert_eq!(sim.table.view(sim.now, slot0(Daemon::PluginHost)).unwrap().waits_for, Some(slot0(Daemon::Cluster)));
 }
 
 #[test]
@@ -100,7 +101,9 @@ fn failover_restart_is_not_a_crash() {
     sim.advance_ms(3_000);
     let api = slot0(Daemon::Api);
     let has_failure = |actions: &[Action]| {
-        actions.iter().any(|a| matches!(a, Action::LogInstance { is_failure: true, .. } | Action::RecordCrash(..)))
+        actions
+            .iter()
+            .any(|a| matches!(a, Action::LogInstance { kind: LineKind::Failure, .. } | Action::RecordCrash(..)))
     };
     let generation = sim.live.remove(&api).unwrap();
     let actions = sim.table.step(sim.now, api, generation, ProcessEvent::Exited(Exit::FAILOVER_RESTART));

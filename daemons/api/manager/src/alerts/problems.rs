@@ -121,6 +121,7 @@ mod tests {
             name: name.into(),
             state: state.into(),
             why: reason.into(),
+            lacks_requirement: Some(state == State::Degraded),
             wanted: state != State::Down,
             ..Default::default()
         }

@@ -183,7 +183,7 @@ fn entry_matches(t: Lang, entry: &Entry, text: &str) -> bool {
 /// Creates an entry for a `wkctl` command that the supervisor has recorded. Returns `None` for other events, including
 /// commands sent from the manager's pages: those are already in the audit log.
 fn entry_from_command(t: Lang, event: &Event) -> Option<Entry> {
-    let Some(Author::Program(actor)) = Author::parse(&event.actor).filter(|_| event.kind != "state") else {
+    let Some(Author::Program(actor)) = Author::from_event(event).filter(|_| event.kind != "state") else {
         return None;
     };
     let (action, result) = commands::action_from_event(t, event);
@@ -282,22 +282,18 @@ mod tests {
 
     #[test]
     fn wkctl_commands_are_listed_with_their_user() {
-        let event = |actor: &str, kind: &str| Event {
-            actor: actor.into(),
-            kind: kind.into(),
-            text: "restart api".into(),
-            ..Event::default()
+        use wk_proto::supervisor::v1::{Caller, EventDetails};
+        let event = |operator: &str, kind: &str| {
+            let caller = Some(Caller { uid: 0, program: "wkctl".into(), operator: operator.into() });
+            let details = Some(EventDetails { caller, names: vec!["api".into()], ..EventDetails::default() });
+            Event { kind: kind.into(), cause: "restart".into(), details, ..Event::default() }
         };
-        let restart = Event {
-            cause: "restart".into(),
-            text: "operation 4: restart api".into(),
-            ..event("uid 0 pid 27 wkctl", "operation")
-        };
+        let restart = event("", "operation");
         let entry = entry_from_command(Lang::Chinese, &restart).unwrap();
         assert_eq!((entry.who.as_str(), describe_entry(Lang::Chinese, &entry).as_str()), ("uid 0, wkctl", "重启 api"));
-        let is_none = |actor, kind| entry_from_command(Lang::English, &event(actor, kind)).is_none();
-        assert!(is_none("uid 0 pid 27 wkctl", "state"));
-        assert!(is_none("ann, uid 0 pid 31 wk-api", "operation"), "the ledger has it already");
+        let is_none = |operator, kind| entry_from_command(Lang::English, &event(operator, kind)).is_none();
+        assert!(is_none("", "state"));
+        assert!(is_none("ann", "operation"), "the ledger has it already");
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::timeline::{Outage, Timeline};
 
 texts! {
     was_killed(signal) = "was killed by signal {signal}", "被信号 {signal} 终止";
+    was_killed_by_a_signal = "was killed by a signal", "被信号终止";
     ran_out_of_memory = "was killed for lack of memory", "因内存不足被终止";
     exited = "ended by itself", "自行退出";
     could_not_start = "could not be started", "无法启动";
@@ -36,8 +37,8 @@ texts! {
 /// Describes a crash: `was killed by signal 9`. The causes are defined in `supervisor/src/observe/events.rs`.
 pub(crate) fn describe_crash(t: Lang, outage: &Outage) -> String {
     match outage.cause.as_str() {
-        // The text is like "signal 9 (KILL, not ours, perhaps out of memory)".
-        "signal" => return t.was_killed(outage.text.split([' ', ';']).nth(1).unwrap_or("?")),
+        "signal" if outage.signal != 0 => return t.was_killed(outage.signal),
+        "signal" => t.was_killed_by_a_signal(),
         "oom" => t.ran_out_of_memory(),
         "exit" | "daemonised" => t.exited(),
         "spawn" => t.could_not_start(),
@@ -71,33 +72,32 @@ pub(crate) fn describe_exit(t: Lang, exit: &LastExit) -> String {
     }
 }
 
-/// Describes an event: `restart api`. `text`: the text of the event without the operation number.
-pub(super) fn describe_event(t: Lang, event: &Event, text: &str) -> String {
-    match event.kind.as_str() {
-        "operation" => describe_command(t, event, text),
-        "crash-loop" if t != Lang::English => t.keeps_crashing().to_owned(),
-        _ => t.translate(text),
+/// Describes an event: `restart api`.
+pub(super) fn describe_event(t: Lang, event: &Event) -> String {
+    match (event.kind.as_str(), &event.details) {
+        ("operation", Some(details)) if details.code.is_none() => describe_command(t, event, &details.names),
+        ("crash-loop", _) if t != Lang::English => t.keeps_crashing().to_owned(),
+        _ => t.translate(&event.text),
     }
 }
 
-fn describe_command(t: Lang, event: &Event, text: &str) -> String {
-    let names = text.split_once(' ').map_or("", |(_, names)| names);
-    let names = if names == "everything" { t.everything() } else { names };
+fn describe_command(t: Lang, event: &Event, names: &[String]) -> String {
+    let names = if names.is_empty() { t.everything().to_owned() } else { names.join(", ") };
     match event.cause.as_str() {
         "start" => t.command_start(names),
         "stop" => t.command_stop(names),
         "restart" => t.command_restart(names),
         "roll" => t.command_roll(names),
         "scale" => t.command_scale(names),
-        _ => text.to_owned(),
+        _ => event.text.clone(),
     }
 }
 
 /// Adds the result to a command: the exit code, and the supervisor's text.
-pub(super) fn append_result(t: Lang, command: &str, code: &str, result: &str) -> String {
+pub(super) fn append_result(t: Lang, command: &str, code: u32, result: &str) -> String {
     match code {
-        "0" if t != Lang::English => t.command_with_result(command, t.command_done()),
-        "0" => t.command_with_result(command, result),
+        0 if t != Lang::English => t.command_with_result(command, t.command_done()),
+        0 => t.command_with_result(command, result),
         _ => t.command_with_result(command, format!("{code}, {result}")),
     }
 }
@@ -108,9 +108,9 @@ mod tests {
 
     #[test]
     fn translates_known_causes_and_keeps_free_text() {
-        let outage =
-            |cause: &str, text: &str| Outage { from_ms: 1, to_ms: None, cause: cause.into(), text: text.into() };
-        let killed = outage("signal", "signal 9 (KILL, not ours, perhaps out of memory)");
+        let outage = |cause: &str, signal| Outage { from_ms: 1, to_ms: None, cause: cause.into(), signal };
+        let killed = outage("signal", 9);
+        assert_eq!(describe_crash(Lang::English, &outage("signal", 0)), "was killed by a signal");
         assert_eq!(describe_crash(Lang::English, &killed), "was killed by signal 9");
         let instance = InstanceStatus {
             state: State::Backoff.into(),
@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(describe_failure(Lang::Chinese, &instance, Some(&timeline(killed.clone()))), "它被信号 9 终止。");
         assert_eq!(describe_failure(Lang::English, &instance, Some(&timeline(killed))), instance.why);
         assert_eq!(
-            describe_failure(Lang::Chinese, &instance, Some(&timeline(outage("spawn", "/usr/bin/wk-api: missing")))),
+            describe_failure(Lang::Chinese, &instance, Some(&timeline(outage("spawn", 0)))),
             "信号 9 (KILL)；3.0 秒后重试"
         );
         let expiring = InstanceStatus {
@@ -134,10 +134,10 @@ mod tests {
 
     #[test]
     fn translates_denied_call() {
-        let refused = Event { kind: "denied".into(), ..Event::default() };
         let text = "Stop is not for the pages of the manager: use wkctl";
-        assert_eq!(describe_event(Lang::Chinese, &refused, text), "Stop 不能在管理页面中执行：请使用 wkctl");
-        assert_eq!(describe_event(Lang::English, &refused, text), text);
+        let refused = Event { kind: "denied".into(), text: text.into(), ..Event::default() };
+        assert_eq!(describe_event(Lang::Chinese, &refused), "Stop 不能在管理页面中执行：请使用 wkctl");
+        assert_eq!(describe_event(Lang::English, &refused), text);
     }
 
     #[test]

@@ -279,11 +279,8 @@ fn remote_nodes(t: Lang, reply: &NodesReply) -> Vec<RemoteNode> {
             InstanceStatus { name, crash_loop, state: process.state, wanted: true, ..InstanceStatus::default() };
         let is_standby = instance.state() == RowState::Ready
             && !matches!(instance.name.split('@').next(), Some("cluster" | "gateway" | "api"));
-        let (severity, label) = if is_standby {
-            (Severity::Info, t.standby().to_owned())
-        } else {
-            summary::state_label(t, &instance, None)
-        };
+        let (severity, label) =
+            if is_standby { (Severity::Info, t.standby().to_owned()) } else { summary::state_label(t, &instance) };
         (instance.name, severity, label)
     };
     remote_nodes.map(|node| RemoteNode { node: node.id, rows: node.processes.iter().map(row).collect() }).collect()
@@ -334,7 +331,7 @@ fn table_rows(
             name: instance.name.clone(),
             is_selected: instance.name == selected_name,
             is_last: index + 1 == status.instances.len(),
-            state: summary::state_label(t, instance, summary::parse_backoff_ms(&instance.why)),
+            state: summary::state_label(t, instance),
             is_outdated: !instance.pending_restart.is_empty(),
             uptime_bar: UptimeBar::new(timeline, first_uptime_ms, axis),
             uptime: or_dash(format_uptime(t, instance.up_ms)),

@@ -52,9 +52,10 @@ pub(crate) fn is_stopped(instance: &InstanceStatus) -> bool {
     !instance.wanted && !instance.held && instance.state() == State::Down
 }
 
-/// Returns whether the problem is caused by another process, which this process is waiting for or has to work without.
-pub fn is_waiting_for_other(instance: &InstanceStatus) -> bool {
-    instance.why.starts_with("waits for ") || instance.why.starts_with("what it needs is away")
+/// Returns whether the process is degraded only because it has to work without another process.
+pub(crate) fn lacks_requirement(instance: &InstanceStatus) -> bool {
+    // UNTIL 0.5: the comparison with the text of a supervisor of 0.3, which does not set the field.
+    instance.lacks_requirement.unwrap_or_else(|| instance.why.starts_with("what it needs "))
 }
 
 /// Returns whether the process crashes again and again. The flag of the supervisor stays set until a minute has passed
@@ -71,7 +72,8 @@ fn is_failing(instance: &InstanceStatus) -> bool {
         // If this lasts, the supervisor replaces the process, unless it is held.
         State::Suspect => instance.held,
         // If it waits for another process, that one is reported.
-        State::Degraded | State::Waiting => !is_waiting_for_other(instance),
+        State::Waiting => instance.held,
+        State::Degraded => !lacks_requirement(instance),
         // If the process is supposed to run, its replacement starts at once.
         State::Draining | State::Stopping => !instance.wanted,
         _ => !is_starting(instance) || instance.up_ms > STARTUP_MS_MAX,
@@ -131,6 +133,7 @@ mod tests {
             name: name.into(),
             state: state.into(),
             why: reason.into(),
+            lacks_requirement: Some(state == State::Degraded),
             wanted: state != State::Down,
             ..Default::default()
         }
@@ -145,6 +148,14 @@ mod tests {
                 && is_failing(&looping(State::Starting, 22_000))
         );
         assert!(!is_failing(&looping(State::Ready, 22_000)));
+    }
+
+    #[test]
+    fn dependent_is_no_failure_with_an_older_supervisor() {
+        let degraded =
+            |why: &str| InstanceStatus { lacks_requirement: None, ..instance("api@0", State::Degraded, why) };
+        assert!(!is_failing(&degraded("what it needs is away: cluster@0 is down")));
+        assert!(is_failing(&degraded("the disk is full")));
     }
 
     #[test]

@@ -16,8 +16,8 @@ pub(crate) struct Outage {
     pub(crate) to_ms: Option<i64>,
     /// Cause, as the supervisor names it, such as `signal`.
     pub cause: String,
-    /// The supervisor's text.
-    pub text: String,
+    /// Number of the signal that has killed the process. 0: none, or unknown.
+    pub signal: i32,
 }
 
 impl Outage {
@@ -64,8 +64,8 @@ pub fn build_timelines(events: &[Event]) -> BTreeMap<String, Timeline> {
             _ if !is_known && event.from == "down" => timeline.since_ms = Some(event.wall_ms),
             (Some(outage), true) => outage.to_ms = Some(event.wall_ms),
             (None, false) if !is_starting => {
-                let (cause, text) = (event.cause.clone(), event.text.clone());
-                timeline.outages.push(Outage { from_ms: event.wall_ms, to_ms: None, cause, text });
+                let (cause, signal) = (event.cause.clone(), event.details.as_ref().map_or(0, |details| details.signal));
+                timeline.outages.push(Outage { from_ms: event.wall_ms, to_ms: None, cause, signal });
             }
             _ => {}
         }
@@ -105,7 +105,7 @@ mod tests {
         ];
         let timelines = build_timelines(&events);
         let timeline = &timelines["api@0"];
-        let outage = |from_ms, to_ms, cause: &str| Outage { from_ms, to_ms, cause: cause.into(), text: String::new() };
+        let outage = |from_ms, to_ms, cause: &str| Outage { from_ms, to_ms, cause: cause.into(), signal: 0 };
         assert_eq!(timeline.since_ms, Some(10));
         assert_eq!(timeline.outages, [outage(30, Some(35), "signal"), outage(90, None, "restart")]);
         assert!(timeline.outages[0].is_crash() && !timeline.outages[1].is_crash());

@@ -105,6 +105,7 @@ mod tests {
                 name: (*name).into(),
                 state: (*state).into(),
                 why: (*reason).into(),
+                lacks_requirement: Some(*name == "plugin-host@0" && *state == State::Degraded),
                 wanted: true,
                 ..Default::default()
             }

@@ -125,7 +125,7 @@ fn process_issue(t: Lang, instance: &InstanceStatus, timeline: Option<&Timeline>
         issue(true, t.is_not_running(&instance.name), t.is_stuck().into())
     } else if matches!(instance.state(), State::Failed | State::Backoff) {
         issue(true, t.is_not_running(&instance.name), exit_reasons::describe_failure(t, instance, timeline))
-    } else if instance.state() == State::Degraded && !instance.why.starts_with("what it needs is away") {
+    } else if instance.state() == State::Degraded && !root_cause::lacks_requirement(instance) {
         issue(true, t.is_degraded(&instance.name), t.translate(&instance.why))
     } else if ready && !instance.why.is_empty() {
         // A certificate expires soon. The text of the process says what to do.
@@ -225,7 +225,14 @@ mod tests {
     const EN: Lang = Lang::English;
 
     fn instance(name: &str, state: State, reason: &str) -> InstanceStatus {
-        InstanceStatus { name: name.into(), state: state.into(), why: reason.into(), ..Default::default() }
+        let lacks_requirement = Some(state == State::Degraded);
+        InstanceStatus {
+            name: name.into(),
+            state: state.into(),
+            why: reason.into(),
+            lacks_requirement,
+            ..Default::default()
+        }
     }
 
     #[test]

@@ -247,19 +247,27 @@ pub(super) fn recent_events(t: Lang, sample: &Sample) -> Vec<EventRow> {
 /// Returns one row for each command, with its result.
 fn command_rows(t: Lang, events: &[Event]) -> Vec<EventRow> {
     let mut rows: Vec<EventRow> = Vec::new();
-    let mut running: BTreeMap<&str, usize> = BTreeMap::new();
+    // Row of each running operation. `None`: the operation is not shown.
+    let mut running: BTreeMap<u64, Option<usize>> = BTreeMap::new();
     for event in events.iter().filter(|event| event.kind != "state" && event.kind != "supervisor") {
-        let operation = event.text.strip_prefix("operation ").and_then(|rest| rest.split_once(": "));
-        let (op_id, text) = operation.unwrap_or(("", &event.text));
-        let end = text.split_once(" ended with ").and_then(|(_, end)| end.split_once(": "));
-        if let (Some((code, result)), Some(command)) =
-            (end, running.remove(op_id).and_then(|index| rows.get_mut(index)))
-        {
-            command.text = exit_reasons::append_result(t, &command.text, code, result);
-            continue;
-        }
-        if !op_id.is_empty() {
-            running.insert(op_id, rows.len());
+        if let Some(details) = event.details.as_ref().filter(|_| event.kind == "operation") {
+            match (details.code, running.remove(&details.op)) {
+                (Some(code), Some(index)) => {
+                    if let Some(command) = index.and_then(|index| rows.get_mut(index)) {
+                        command.text = exit_reasons::append_result(t, &command.text, code, &details.result);
+                    }
+                    continue;
+                }
+                (Some(_), None) => {}
+                // Leave out the start of everything that the supervisor issues itself at every start of the node.
+                (None, _) if event.cause == "start" && details.names.is_empty() && details.caller.is_none() => {
+                    running.insert(details.op, None);
+                    continue;
+                }
+                (None, _) => {
+                    running.insert(details.op, Some(rows.len()));
+                }
+            }
         }
         // The sentence about a command names the process.
         let (process, text) = if event.kind == "command" {
@@ -267,16 +275,14 @@ fn command_rows(t: Lang, events: &[Event]) -> Vec<EventRow> {
             let command = action_text::describe_action(&action, t);
             (String::new(), if result.is_empty() { command } else { t.command_with_result(command, result) })
         } else {
-            (event.instance.clone(), exit_reasons::describe_event(t, event, text))
+            (event.instance.clone(), exit_reasons::describe_event(t, event))
         };
-        let actor = match Author::parse(&event.actor) {
+        let actor = match Author::from_event(event) {
             Some(Author::Operator(actor) | Author::Program(actor)) => actor,
-            None => event.actor.clone(),
+            None => String::new(),
         };
         rows.push(EventRow { at_ms: event.wall_ms, process, text, actor });
     }
-    // Leave out the "start everything" that the supervisor issues itself at every start of the node.
-    rows.retain(|command| !command.actor.is_empty() || !command.text.starts_with(&t.command_start(t.everything())));
     rows
 }
 
@@ -350,19 +356,33 @@ mod tests {
 
     #[test]
     fn command_and_its_result_share_one_row() {
-        let event = |wall_ms, actor: &str, text: &str| Event {
+        use wk_proto::supervisor::v1::{Caller, EventDetails};
+        let event = |wall_ms, cause: &str, details| Event {
             wall_ms,
             kind: "operation".into(),
-            actor: actor.into(),
-            cause: if text.contains("scale") { "scale" } else { "restart" }.into(),
-            text: text.into(),
+            cause: cause.into(),
+            details: Some(details),
             ..Event::default()
         };
+        let begin = |op, operator: &str, name: &str| EventDetails {
+            op,
+            caller: Some(Caller { uid: 0, program: "wkctl".into(), operator: operator.into() }),
+            names: vec![name.into()],
+            ..EventDetails::default()
+        };
+        let end = |op, code, result: &str| EventDetails {
+            op,
+            code: Some(code),
+            result: result.into(),
+            ..EventDetails::default()
+        };
         let events = [
-            event(1, "uid 0 pid 27 wkctl", "operation 3: scale worker.push=2"),
-            event(2, "ann, uid 0 pid 31 wk-api", "operation 4: restart api"),
-            event(3, "", "operation 3: scale ended with 0: worker.push has 2 slots"),
-            event(4, "", "operation 4: restart ended with 8: api@0 is not ready"),
+            event(0, "start", EventDetails { op: 1, ..EventDetails::default() }),
+            event(0, "start", end(1, 0, "ready")),
+            event(1, "scale", begin(3, "", "worker.push=2")),
+            event(2, "restart", begin(4, "ann", "api")),
+            event(3, "scale", end(3, 0, "worker.push has 2 slots")),
+            event(4, "restart", end(4, 8, "api@0 is not ready")),
         ];
         let rows: Vec<_> =
             command_rows(Lang::English, &events).into_iter().map(|row| (row.at_ms, row.text, row.actor)).collect();
@@ -390,7 +410,7 @@ mod tests {
 
     #[test]
     fn restart_impact_is_pending_until_newer_metrics() {
-        let outage = |to_ms| Outage { from_ms: 99_000, to_ms, cause: "restart".into(), text: String::new() };
+        let outage = |to_ms| Outage { from_ms: 99_000, to_ms, cause: "restart".into(), signal: 0 };
         let sample = |to_ms, metrics_read_ms| {
             let timeline = Timeline { since_ms: None, outages: vec![outage(to_ms)] };
             Sample {

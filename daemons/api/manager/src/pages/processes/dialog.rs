@@ -99,7 +99,7 @@ async fn plan_upgrade(pages: &Pages, t: Lang, mut supervisor: Supervisor, status
     let steps = plan
         .steps
         .into_iter()
-        .map(|step| (format_us(step.at_us), step.action.trim_start_matches("replace ").to_owned()))
+        .map(|step| (format_us(step.at_us), if step.instances.is_empty() { step.action } else { step.instances }))
         .collect();
     UpgradePlan { steps, duration: format_us(plan.total_us), refusal, gateway_clients }
 }

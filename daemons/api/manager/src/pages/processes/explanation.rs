@@ -71,18 +71,14 @@ pub(super) fn explain(t: Lang, reply: &WhyReply, daemon: &str) -> Explanation {
     match reply.last_exit.as_ref().and_then(|exit| exit.code) {
         Some(78) => diagnosed(t.cause_config(), t.help_config(), String::new()),
         Some(77) => diagnosed(t.cause_rights(), t.help_rights(), String::new()),
-        _ if own_reason.contains("out of memory") && !own_reason.contains("perhaps") => {
-            diagnosed(t.cause_oom(), t.help_oom(), snippet("memoryMax: 1GB"))
-        }
+        _ if reply.cause == "oom" => diagnosed(t.cause_oom(), t.help_oom(), snippet("memoryMax: 1GB")),
         // The text contains the name of the program.
-        _ if own_reason.contains("spawn:") => Explanation {
+        _ if reply.cause == "spawn" => Explanation {
             details: t.translate(own_reason),
             ..diagnosed(t.cause_spawn(), t.help_spawn(), String::new())
         },
-        _ if own_reason.contains("start timeout") => {
-            diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m"))
-        }
-        _ if own_reason.contains("hang:") => diagnosed(t.cause_hang(), t.help_log(), String::new()),
+        _ if reply.cause == "start-timeout" => diagnosed(t.cause_slow(), t.help_slow(), snippet("startTimeout: 2m")),
+        _ if reply.cause == "hang" => diagnosed(t.cause_hang(), t.help_log(), String::new()),
         _ => Explanation { advice: t.help_log(), ..critical },
     }
 }
@@ -108,10 +104,7 @@ pub(crate) fn describe_dependency(t: Lang, link: &WhyLink, status: &Snapshot) ->
         .iter()
         .find(|instance| instance.name == link.name)
         .filter(|instance| t != Lang::English || root_cause::is_stopped(instance));
-    instance.map_or_else(
-        || t.translate(&link.why),
-        |instance| summary::state_label(t, instance, summary::parse_backoff_ms(&instance.why)).1,
-    )
+    instance.map_or_else(|| t.translate(&link.why), |instance| summary::state_label(t, instance).1)
 }
 
 /// Formats how long a state has lasted. Anything below 10 s becomes "a few seconds".
@@ -122,9 +115,7 @@ pub(crate) fn format_age(t: Lang, ms: u64) -> String {
 fn describe_exit(t: Lang, exit: &LastExit) -> String {
     match (exit.code, exit.signal) {
         (Some(0), _) => t.ended_by_command().to_owned(),
-        (_, Some(signal)) if exit.text.contains("not ours") || exit.text.contains("sent by") => {
-            t.ended_from_outside(signal)
-        }
+        (_, Some(signal)) if exit.from_outside => t.ended_from_outside(signal),
         _ => t.ended_with(exit_reasons::describe_exit(t, exit)),
     }
 }
@@ -148,11 +139,7 @@ mod tests {
             explain(t, &reply(State::Ready, "", None), "api").summary,
             "Ready for 22 min. It has not ended since it was started."
         );
-        let exit = LastExit {
-            text: "signal 9 (KILL, not ours, perhaps out of memory)".into(),
-            signal: Some(9),
-            ..LastExit::default()
-        };
+        let exit = LastExit { from_outside: true, signal: Some(9), ..LastExit::default() };
         let explanation = explain(t, &reply(State::Ready, "", Some(exit)), "api");
         assert_eq!(explanation.summary, "Ready for 22 min. The one before it was killed from outside, with signal 9.");
         assert_eq!(
@@ -175,7 +162,8 @@ mod tests {
     fn failure_comes_with_advice() {
         let t = Lang::English;
         let oom = "killed by the kernel: out of memory; next try in 12.0 s; crash loop";
-        let explanation = explain(t, &reply(State::Backoff, oom, None), "worker.push");
+        let explanation =
+            explain(t, &WhyReply { cause: "oom".into(), ..reply(State::Backoff, oom, None) }, "worker.push");
         assert_eq!(explanation.summary, "It needs more memory than it may have.");
         assert!(explanation.config_snippet.contains("worker.push: {memoryMax"), "{explanation:?}");
         let refused = LastExit { code: Some(78), ..LastExit::default() };

@@ -105,8 +105,10 @@ impl Roll {
 
     /// Creates the progress from the events of the operation.
     pub(super) fn new(op: &OpSummary, events: &[OpEvent], status: &Snapshot) -> Self {
+        // UNTIL 0.5: `has_succeeded`, which is for a supervisor of 0.3 that does not set `verified`.
+        let has_succeeded = op.state == "done" && op.code == 0;
         let is_verified =
-            |name: &str| events.iter().any(|event| event.instance == name && event.text.starts_with("proved"));
+            |name: &str| events.iter().any(|event| event.instance == name && event.verified.unwrap_or(has_succeeded));
         let current =
             events.iter().rev().find(|event| !event.instance.is_empty()).map_or("", |event| event.instance.as_str());
         let is_running = op.state != "done";
@@ -200,13 +202,12 @@ mod tests {
 
     #[test]
     fn steps_follow_operation_events() {
-        let event =
-            |instance: &str, text: &str| OpEvent { instance: instance.into(), text: text.into(), ..OpEvent::default() };
-        let events = [
-            event("worker.user@0", "stopping"),
-            event("worker.user@0", "proved (1 of 2)"),
-            event("worker.push@0", "stopping"),
-        ];
+        let event = |instance: &str, verified| OpEvent {
+            instance: instance.into(),
+            verified: Some(verified),
+            ..OpEvent::default()
+        };
+        let events = [event("worker.user@0", false), event("worker.user@0", true), event("worker.push@0", false)];
         let op = OpSummary {
             op: 3,
             kind: "roll".into(),

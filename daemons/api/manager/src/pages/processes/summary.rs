@@ -33,27 +33,21 @@ impl Severity {
 }
 
 /// Describes the state of a process in a few words.
-pub(super) fn state_label(t: Lang, instance: &InstanceStatus, next_attempt_ms: Option<u64>) -> (Severity, String) {
+pub(super) fn state_label(t: Lang, instance: &InstanceStatus) -> (Severity, String) {
     let (severity, label) = match instance.state() {
         _ if instance.held => (Severity::Info, t.held().to_owned()),
         State::Ready => (Severity::Normal, t.ready().to_owned()),
         State::Starting | State::Spawning => (Severity::Info, t.starting().to_owned()),
-        // Find the awaited process in the text by the `@` in its name. The text has no name while the process only
-        // waits for its turn to start.
-        State::Waiting | State::Blocked => {
-            match instance.why.split([' ', ',', ':']).find(|label| label.contains('@')) {
-                Some(name) => (Severity::Info, t.waits_for(name)),
-                None => (Severity::Info, t.starting().to_owned()),
-            }
-        }
-        State::Degraded if root_cause::is_waiting_for_other(instance) => (Severity::Info, t.degraded().to_owned()),
+        State::Waiting | State::Blocked if instance.waits_for.is_empty() => (Severity::Info, t.starting().to_owned()),
+        State::Waiting | State::Blocked => (Severity::Info, t.waits_for(&instance.waits_for)),
+        State::Degraded if root_cause::lacks_requirement(instance) => (Severity::Info, t.degraded().to_owned()),
         State::Degraded => (Severity::Warning, t.degraded().to_owned()),
         State::Suspect => (Severity::Warning, t.unresponsive().to_owned()),
         State::Draining | State::Stopping => (Severity::Info, t.stopping().to_owned()),
         State::Stuck => (Severity::Critical, t.unresponsive().to_owned()),
         State::Backoff => (
             Severity::Critical,
-            match next_attempt_ms {
+            match instance.next_attempt_ms {
                 Some(ms @ 1000..) => t.starts_in(t.duration(ms)),
                 _ => t.starts_soon().to_owned(),
             },
@@ -64,13 +58,6 @@ pub(super) fn state_label(t: Lang, instance: &InstanceStatus, next_attempt_ms: O
     };
     // A process in a crash loop counts as a problem even while it is starting.
     (if instance.crash_loop && severity != Severity::Normal { Severity::Critical } else { severity }, label)
-}
-
-/// Reads the backoff from the supervisor's text: `exit 1; next try in 12.3 s`. Unit: ms.
-pub(crate) fn parse_backoff_ms(reason: &str) -> Option<u64> {
-    let seconds = reason.split_once("next try in ")?.1.split_once(" s")?.0;
-    let (whole_seconds, tenth) = seconds.split_once('.').unwrap_or((seconds, "0"));
-    Some(whole_seconds.parse::<u64>().ok()? * 1000 + tenth.parse::<u64>().ok()? * 100)
 }
 
 /// Returns the heading and the sentence below it.
@@ -101,7 +88,7 @@ pub(crate) fn heading(t: Lang, status: &Snapshot) -> (String, String) {
 pub(crate) fn most_relevant(status: &Snapshot) -> Option<&InstanceStatus> {
     let relevance = |instance: &&InstanceStatus| {
         let restarted = if instance.restarts > 0 { u64::MAX - instance.last_restart_ms_ago } else { 0 };
-        (state_label(Lang::English, instance, None).0, restarted)
+        (state_label(Lang::English, instance).0, restarted)
     };
     // `max_by_key` returns the last of several equal items, so go through them in reverse.
     root_cause::worst_failing(status).or_else(|| status.instances.iter().rev().max_by_key(relevance))
@@ -129,20 +116,19 @@ mod tests {
     #[test]
     fn state_has_label_and_severity() {
         let t = Lang::English;
-        let label_for = |process: &InstanceStatus| state_label(t, process, parse_backoff_ms(&process.why));
+        let label_for = |process: &InstanceStatus| state_label(t, process);
         assert_eq!(label_for(&instance("api@0", State::Ready, "")), (Severity::Normal, "ready".into()));
         assert_eq!(
-            label_for(&instance("api@0", State::Waiting, "waits for cluster@0")),
+            label_for(&InstanceStatus { waits_for: "cluster@0".into(), ..instance("api@0", State::Waiting, "") }),
             (Severity::Info, "waits for cluster@0".into())
         );
-        let crashed = instance("api@0", State::Backoff, "exit 1; next try in 12.3 s; crash loop");
+        let crashed = InstanceStatus { next_attempt_ms: Some(12_300), ..instance("api@0", State::Backoff, "") };
         assert_eq!(label_for(&crashed), (Severity::Critical, "starts in 12 s".into()));
         assert_eq!(label_for(&InstanceStatus { held: true, ..crashed }), (Severity::Info, "held".into()));
         assert_eq!(
             label_for(&InstanceStatus { crash_loop: true, ..instance("api@0", State::Starting, "") }).0,
             Severity::Critical
         );
-        assert_eq!((parse_backoff_ms("exit 1"), parse_backoff_ms("next try in x s")), (None, None));
     }
 
     #[test]

@@ -53,7 +53,7 @@ impl SupervisorReplies<'_> {
         let heading = |title: String, advice| Heading { title, advice, problems: Vec::new() };
         if let Some(refused) = self.dry_run.filter(|reply| reply.code != 0) {
             return Heading {
-                problems: parse_problems(&refused.message),
+                problems: problem_lines(refused),
                 ..heading(t.settings_refused().to_owned(), t.settings_refused_advice())
             };
         }
@@ -87,11 +87,11 @@ impl SupervisorReplies<'_> {
 }
 
 /// Returns the problems of a refused configuration, one for each line.
-fn parse_problems(message: &str) -> Vec<String> {
-    let lines = message.lines().map(|line| line.trim().trim_end_matches("; the old configuration holds"));
-    let all: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
-    // The first line only says that there are problems.
-    if all.len() > 1 { all.into_iter().skip(1).collect() } else { all }
+fn problem_lines(refused: &pb::ReloadReply) -> Vec<String> {
+    let problems =
+        if refused.problems.is_empty() { std::slice::from_ref(&refused.message) } else { &refused.problems[..] };
+    let lines = problems.iter().flat_map(|problem| problem.lines()).map(str::trim);
+    lines.filter(|line| !line.is_empty()).map(str::to_owned).collect()
 }
 
 /// Describes the source of a value.
@@ -184,12 +184,9 @@ mod tests {
         assert_eq!(heading_for(&status, &dry_run).title, "Old settings are still in use by api@0");
         dry_run.changes.push(change("mode", "restart", &["api"]));
         assert_eq!(heading_for(&status, &dry_run).title, "The file has changes that are not in force yet");
-        (dry_run.code, dry_run.message) = (
-            78,
-            "configuration refused\n  gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3); the old \
-             configuration holds"
-                .into(),
-        );
+        (dry_run.code, dry_run.message) = (78, "configuration refused".into());
+        assert_eq!(heading_for(&status, &dry_run).problems, ["configuration refused"]);
+        dry_run.problems = vec!["gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3)".into()];
         assert_eq!(
             heading_for(&status, &dry_run).problems,
             ["gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3)"]

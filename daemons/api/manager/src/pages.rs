@@ -23,6 +23,7 @@ pub mod node_problems;
 mod operators;
 pub mod overview;
 mod phrases;
+pub mod problem_key;
 pub mod processes;
 mod refusals;
 mod restrictions;

@@ -3,9 +3,9 @@
 use wk_proto::node::v1::{Instance, State, Table};
 use wk_types::{Daemon, InstanceName};
 
-/// Returns one text for each failing process. Each text begins with the name of the process. Processes that are only
-/// restarting, or that wait for another process, are not listed.
-pub(crate) fn process_problems(table: &Table) -> Vec<String> {
+/// Returns the name of each failing process, and a text that begins with it. Processes that are only restarting, or
+/// that wait for another process, are not listed.
+pub(crate) fn process_problems(table: &Table) -> Vec<(String, String)> {
     if table.quiescing {
         return Vec::new();
     }
@@ -14,18 +14,20 @@ pub(crate) fn process_problems(table: &Table) -> Vec<String> {
     let is_running = |daemon: Daemon| {
         table.instances.iter().filter_map(|row| row.name.parse::<InstanceName>().ok()).any(|name| name.daemon == daemon)
     };
-    let stopped = stopped.filter(|daemon| !is_running(*daemon)).map(|daemon| format!("{daemon} was stopped"));
+    let stopped = stopped
+        .filter(|daemon| !is_running(*daemon))
+        .map(|daemon| (daemon.to_string(), format!("{daemon} was stopped")));
     table.instances.iter().filter_map(process_problem).chain(stopped).collect()
 }
 
-fn process_problem(row: &Instance) -> Option<String> {
+fn process_problem(row: &Instance) -> Option<(String, String)> {
     let problem = match row.state() {
         _ if row.crash_loop => "keeps crashing",
         State::Failed => "does not run",
         State::Stuck => "does not end, and nothing takes its place",
         _ => return None,
     };
-    Some(format!("{} {problem}", row.name))
+    Some((row.name.clone(), format!("{} {problem}", row.name)))
 }
 
 #[cfg(test)]
@@ -37,9 +39,10 @@ mod tests {
         let row = |name: &str, state: State| Instance { name: name.into(), state: state.into(), ..Instance::default() };
         let healthy = ["api@0", "cluster@0", "worker.channel@0", "worker.push@0", "worker.user@0"]
             .map(|name| row(name, State::Ready));
+        let texts = |table: &Table| process_problems(table).into_iter().map(|(_, text)| text).collect::<Vec<_>>();
         let problems_with = |gateway: Option<Instance>| {
             let instances = healthy.iter().cloned().chain(gateway).collect();
-            process_problems(&Table { admitted: true, instances, ..Table::default() })
+            texts(&Table { admitted: true, instances, ..Table::default() })
         };
         for transient in [State::Ready, State::Backoff, State::Starting, State::Blocked] {
             assert_eq!(problems_with(Some(row("gateway@0", transient))), [""; 0], "{transient:?}");
@@ -50,9 +53,9 @@ mod tests {
         );
         assert_eq!(problems_with(Some(row("gateway@0", State::Failed))), ["gateway@0 does not run"]);
         assert_eq!(problems_with(None), ["gateway was stopped"]);
-        assert_eq!(process_problems(&Table::default()), [""; 0], "the node is starting");
+        assert_eq!(texts(&Table::default()), [""; 0], "the node is starting");
         assert_eq!(
-            process_problems(&Table { admitted: true, quiescing: true, ..Table::default() }),
+            texts(&Table { admitted: true, quiescing: true, ..Table::default() }),
             [""; 0],
             "the whole node is stopping"
         );

@@ -104,7 +104,8 @@ impl ProcessDirectory {
     pub(super) fn fill_state(&self, state: State) -> State {
         let local = self.local.lock();
         let (mut table, gateways) = (local.table.clone(), local.gateways.clone());
-        let state = State { troubles: local.table.as_ref().map(process_problems).unwrap_or_default(), ..state };
+        let (troubled_processes, troubles) = local.table.iter().flat_map(process_problems).unzip();
+        let state = State { troubles, troubled_processes, ..state };
         let (Some(LeaseInfo { is_serving, session_losses }), Some(local_table)) = (local.lease_info, &mut table) else {
             return State { table, gateways, begins: true, ..state };
         };

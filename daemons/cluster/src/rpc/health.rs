@@ -16,7 +16,8 @@ pub(super) fn node_problems(
     link_problems: &[String],
     other_problems: &[String],
 ) -> Vec<Trouble> {
-    let problem = |kind: TroubleKind, text: String| Trouble { node: node.id, kind: kind.into(), text };
+    let problem =
+        |kind: TroubleKind, text: String| Trouble { node: node.id, kind: kind.into(), text, process: String::new() };
     if !is_reachable(node) {
         let reason = link_problems.first().map(|reason| format!(": it {reason}")).unwrap_or_default();
         return vec![problem(TroubleKind::Away, format!("is away{reason}"))];
@@ -25,7 +26,10 @@ pub(super) fn node_problems(
     for (kind, text) in [(TroubleKind::Lacks, &node.lacks), (TroubleKind::CannotStore, &node.cannot_store)] {
         found.extend((!text.is_empty()).then(|| problem(kind, text.clone())));
     }
-    found.extend(node.troubles.iter().map(|text| problem(TroubleKind::Process, text.clone())));
+    found.extend(node.troubles.iter().enumerate().map(|(index, text)| Trouble {
+        process: node.troubled_processes.get(index).cloned().unwrap_or_default(),
+        ..problem(TroubleKind::Process, text.clone())
+    }));
     if node.no_clients && node.troubles.is_empty() {
         found.push(problem(
             TroubleKind::NoClients,
@@ -139,7 +143,12 @@ mod tests {
         assert_eq!((reply.may_fail, reply.nothing_stored.as_str()), (0, ""));
         assert_eq!(
             reply.troubles,
-            [Trouble { node: 2, kind: TroubleKind::Lacks.into(), text: "has an old disk".into() }]
+            [Trouble {
+                node: 2,
+                kind: TroubleKind::Lacks.into(),
+                text: "has an old disk".into(),
+                ..Trouble::default()
+            }]
         );
         assert_eq!(
             assess_cluster(vec![node(1), outdated, unreachable(3)], 3).nothing_stored,
@@ -164,6 +173,8 @@ mod tests {
     #[test]
     fn lists_all_problems_unless_node_is_unreachable() {
         let failing = NodeState { troubles: vec!["gateway@0 keeps crashing".into()], no_clients: true, ..node(3) };
+        let named = NodeState { troubled_processes: vec!["gateway@0".into()], ..failing.clone() };
+        assert_eq!(node_problems(&named, 1, &[], &[])[0].process, "gateway@0");
         let problem_texts = |node: &NodeState, link_problems: &[&str]| -> Vec<String> {
             let link_problems: Vec<String> = link_problems.iter().map(|reason| (*reason).to_owned()).collect();
             node_problems(node, 1, &link_problems, &["its clock is wrong".to_owned()])

@@ -7,15 +7,16 @@ use wk_proto::supervisor::v1::Snapshot;
 use wk_types::NodeId;
 
 use crate::pages::lang::Lang;
-use crate::pages::overview::issues::{Issue, collect_issues, process_key};
+use crate::pages::overview::issues::{Issue, collect_issues};
 use crate::pages::overview::state_cache::Sample;
+use crate::pages::problem_key::ProblemKey;
 use crate::pages::root_cause::{self, ProcessProblem};
 
 /// A problem that needs an operator. It contains no text that users have written.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Problem {
-    /// Identifies the problem. It stays the same while the texts change.
+    /// Text of the [`ProblemKey`]. A stored problem can have a key that only another release knows.
     pub(super) key: String,
     /// Node that has the problem. 0: the problem belongs to the whole cluster, and whichever node serves tracks it.
     pub(super) node: u16,
@@ -44,7 +45,7 @@ pub(super) fn collect_problems(
     let Some(status) = status else {
         let (title, text) = (t.status_unknown().to_owned(), t.status_unknown_text().to_owned());
         return vec![Problem {
-            key: "supervisor".to_owned(),
+            key: ProblemKey::Supervisor.to_string(),
             node,
             title,
             text,
@@ -54,42 +55,40 @@ pub(super) fn collect_problems(
     };
     let process_problems = root_cause::all_failing(status).into_iter().map(|entry| {
         let ProcessProblem { title, text, href } = root_cause::describe(t, entry);
-        Problem { key: process_key(&entry.name), node, title, text, href, ..Problem::default() }
+        let key = ProblemKey::Process(entry.name.clone()).to_string();
+        Problem { key, node, title, text, href, ..Problem::default() }
     });
     let mut found: Vec<Problem> = process_problems.collect();
     for issue in collect_issues(t, Some(status), sample, nodes) {
         let node = match issue.node {
-            _ if is_cluster_wide(&issue.key) => 0,
+            _ if issue.key.is_cluster_wide() => 0,
             0 => node,
             other => u16::try_from(other).unwrap_or(0),
         };
         let text = if issue.is_safe_to_send() { issue.text.clone() } else { String::new() };
-        match found.iter_mut().find(|entry| (entry.node, &entry.key) == (node, &issue.key)) {
+        let key = issue.key.to_string();
+        match found.iter_mut().find(|entry| (entry.node, &entry.key) == (node, &key)) {
             Some(entry) if entry.text.contains(&text) => {}
             Some(entry) => entry.text = format!("{} {text}", entry.text),
             None => {
-                let Issue { key, title, href, .. } = issue;
-                found.push(Problem { key, node, title, text, href, ..Problem::default() });
+                let since_ms = started_ms(&issue.key, sample);
+                let Issue { title, href, .. } = issue;
+                found.push(Problem { key, node, title, text, href, since_ms, ..Problem::default() });
             }
         }
     }
     for (rank, entry) in found.iter_mut().enumerate() {
-        (entry.rank, entry.since_ms) = (rank, started_ms(&entry.key, sample));
+        entry.rank = rank;
     }
     found
 }
 
 /// Returns when the oldest waiting event arrived, for problems with webhooks. The title contains the same time. Other
 /// problems: 0.
-fn started_ms(key: &str, sample: &Sample) -> i64 {
-    let find_webhook = |name| sample.webhooks.iter().find(|webhook| webhook.name == name);
-    key.strip_prefix("webhook ").and_then(find_webhook).map_or(0, |webhook| sample.now_ms - webhook.lag_s * 1_000)
-}
-
-/// Returns whether the problem belongs to the whole cluster. Then the next serving node finds it too.
-pub(super) fn is_cluster_wide(key: &str) -> bool {
-    matches!(key, "backup" | "logins" | "hook" | "datasource")
-        || ["webhook ", "dead letters ", "plugin "].iter().any(|prefix| key.starts_with(prefix))
+fn started_ms(key: &ProblemKey, sample: &Sample) -> i64 {
+    let ProblemKey::WebhookLag(name) = key else { return 0 };
+    let webhook = sample.webhooks.iter().find(|webhook| webhook.name == *name);
+    webhook.map_or(0, |webhook| sample.now_ms - webhook.lag_s * 1_000)
 }
 
 /// Returns the problem of a node that has lost the majority: it cannot store messages, and the other nodes may not
@@ -98,7 +97,7 @@ pub(super) fn quorum_loss(t: Lang, local_node: NodeId, reply: &NodesReply) -> Op
     let text = t.translate(&reply.nothing_stored);
     let title = t.nothing_is_stored().to_owned();
     reply.no_majority.then(|| Problem {
-        key: "majority".to_owned(),
+        key: ProblemKey::NoQuorum.to_string(),
         node: local_node.0,
         title,
         text,
@@ -157,8 +156,12 @@ mod tests {
     #[test]
     fn problem_key_is_the_same_on_every_reporting_node() {
         use wk_proto::cluster::v1::{Trouble, TroubleKind};
-        let crashing =
-            |node| Trouble { node, kind: TroubleKind::Process.into(), text: "gateway@0 keeps crashing".into() };
+        let crashing = |node| Trouble {
+            node,
+            kind: TroubleKind::Process.into(),
+            process: "gateway@0".into(),
+            text: "gateway@0 keeps crashing".into(),
+        };
         let status = |local: Option<InstanceStatus>| Snapshot {
             admitted: true,
             instances: local.into_iter().collect(),

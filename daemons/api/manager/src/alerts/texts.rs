@@ -2,6 +2,7 @@
 
 use super::problems::Problem;
 use crate::pages::lang::{Lang, texts};
+use crate::pages::problem_key::ProblemKey;
 
 texts! {
     alert_title(node, summary) = "WuKongIM node {node}: {summary}", "WuKongIM 节点 {node}：{summary}";
@@ -37,27 +38,26 @@ impl Lang {
     /// Describes the state after a problem has ended. `local_node`: the node that sends the message.
     pub(super) fn resolved_text(self, problem: &Problem, local_node: u16) -> String {
         let node = if problem.node == 0 { local_node } else { problem.node };
-        let (kind, name) = problem.key.rsplit_once(' ').unwrap_or((&problem.key, ""));
-        let text = match kind {
-            "process" => self.process_recovered(name),
-            "webhook" => self.webhook_caught_up(name),
-            "dead letters" => self.dead_letters_cleared(name),
-            "plugin" => self.plugin_recovered(name),
-            "node" => return self.node_recovered(node),
-            "copy" => return self.replica_complete(node),
-            "clients" => return self.node_accepts_clients(node),
-            "waits" => return self.node_unblocked(node),
-            "majority" => self.storage_recovered().to_owned(),
-            "hook" => self.hook_recovered().to_owned(),
-            "datasource" => self.datasource_recovered().to_owned(),
-            "disk" => self.disk_space_recovered().to_owned(),
-            "backup" => self.backup_renewed().to_owned(),
-            "supervisor" => self.supervisor_recovered().to_owned(),
-            "configuration" => self.config_accepted().to_owned(),
-            "settings" => self.settings_applied().to_owned(),
-            "logins" => self.logins_need_tokens().to_owned(),
-            // A key of another release.
-            _ => return problem.title.clone(),
+        let text = match ProblemKey::parse(&problem.key) {
+            Some(ProblemKey::Process(name)) => self.process_recovered(name),
+            Some(ProblemKey::WebhookLag(name)) => self.webhook_caught_up(name),
+            Some(ProblemKey::DeadLetters(name)) => self.dead_letters_cleared(name),
+            Some(ProblemKey::Plugin(name)) => self.plugin_recovered(name),
+            Some(ProblemKey::NodeUnreachable) => return self.node_recovered(node),
+            Some(ProblemKey::LostEntries) => return self.replica_complete(node),
+            Some(ProblemKey::NoClients) => return self.node_accepts_clients(node),
+            Some(ProblemKey::NodeBlocked) => return self.node_unblocked(node),
+            Some(ProblemKey::NoQuorum) => self.storage_recovered().to_owned(),
+            Some(ProblemKey::Hook) => self.hook_recovered().to_owned(),
+            Some(ProblemKey::Datasource) => self.datasource_recovered().to_owned(),
+            Some(ProblemKey::Disk) => self.disk_space_recovered().to_owned(),
+            Some(ProblemKey::Backup) => self.backup_renewed().to_owned(),
+            Some(ProblemKey::Supervisor) => self.supervisor_recovered().to_owned(),
+            Some(ProblemKey::ConfigRefused) => self.config_accepted().to_owned(),
+            Some(ProblemKey::PendingSettings) => self.settings_applied().to_owned(),
+            Some(ProblemKey::OpenLogins) => self.logins_need_tokens().to_owned(),
+            // A key of another release, or one without alerts.
+            None | Some(ProblemKey::PendingRestart) => return problem.title.clone(),
         };
         if node == local_node { text } else { self.node_problem(node, text) }
     }

@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use wk_base::backoff::Backoff;
 use wk_base::clock::millis_i64;
 
-use super::problems::{Problem, is_cluster_wide};
+use super::problems::Problem;
 use crate::limits::{ALERT_RESOLVE_DELAY_MAX, ALERT_RETENTION_MS};
+use crate::pages::problem_key::ProblemKey;
 
 /// All known problems.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -114,7 +115,8 @@ impl ProblemTracker {
     pub(super) fn resume(&mut self, now_ms: i64, local_node: u16, receivers: BTreeSet<String>) {
         let new_receivers: Vec<String> = receivers.difference(&self.receivers).cloned().collect();
         for incident in &mut self.incidents {
-            if incident.problem.node == 0 && !is_cluster_wide(&incident.problem.key) {
+            let is_cluster_wide = ProblemKey::parse(&incident.problem.key).is_some_and(|key| key.is_cluster_wide());
+            if incident.problem.node == 0 && !is_cluster_wide {
                 incident.problem.node = local_node;
             }
             if incident.resolved {

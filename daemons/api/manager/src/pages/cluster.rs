@@ -262,7 +262,12 @@ mod tests {
 
     #[test]
     fn heading_names_the_worst_problem() {
-        let node_down = pb::Trouble { node: 3, kind: pb::TroubleKind::Away.into(), text: "is away".into() };
+        let node_down = pb::Trouble {
+            node: 3,
+            kind: pb::TroubleKind::Away.into(),
+            text: "is away".into(),
+            ..pb::Trouble::default()
+        };
         let degraded = pb::NodesReply { node: 1, home: 1, troubles: vec![node_down], ..Default::default() };
         let healthy = pb::NodesReply { node: 1, home: 1, may_fail: 1, ..Default::default() };
         let heading = |entries, nodes| {

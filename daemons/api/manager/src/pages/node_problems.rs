@@ -4,6 +4,7 @@
 use wk_proto::cluster::v1::{NodesReply, Trouble, TroubleKind};
 
 use super::lang::{Lang, texts};
+use super::problem_key::ProblemKey;
 
 texts! {
     node_unreachable(node) = "Node {node} is away", "节点 {node} 已离开";
@@ -27,8 +28,8 @@ texts! {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NodeProblem {
     pub node: u32,
-    /// Identifies the problem while it lasts: `process gateway@0`. The node itself uses the same key.
-    pub key: String,
+    /// The node itself uses the same key.
+    pub key: ProblemKey,
     /// True: the problem needs attention now. False: soon.
     pub is_urgent: bool,
     pub title: String,
@@ -67,22 +68,26 @@ pub(crate) fn list_problems(t: Lang, reply: &NodesReply) -> Vec<NodeProblem> {
 fn describe_problem(t: Lang, reply: &NodesReply, trouble: &Trouble) -> NodeProblem {
     let (node, details) = (trouble.node, t.translate(&trouble.text));
     let (key, title, text) = match trouble.kind() {
-        TroubleKind::Away => ("node", t.node_unreachable(node), describe_tolerance(t, reply)),
+        TroubleKind::Away => (ProblemKey::NodeUnreachable, t.node_unreachable(node), describe_tolerance(t, reply)),
         // A node that rejoins is `Cut` for a while. This state has the same key as `Away`, so that both count as one
         // problem until the node has recovered.
-        TroubleKind::Cut => ("node", t.node_partitioned(node), details),
-        TroubleKind::Lacks => ("copy", t.node_lost_entries(node), details),
-        TroubleKind::CannotStore => ("disk", t.node_cannot_store(node), details),
-        TroubleKind::NoClients => ("clients", t.node_refuses_clients(node), details),
+        TroubleKind::Cut => (ProblemKey::NodeUnreachable, t.node_partitioned(node), details),
+        TroubleKind::Lacks => (ProblemKey::LostEntries, t.node_lost_entries(node), details),
+        TroubleKind::CannotStore => (ProblemKey::Disk, t.node_cannot_store(node), details),
+        TroubleKind::NoClients => (ProblemKey::NoClients, t.node_refuses_clients(node), details),
         TroubleKind::Process => {
-            let process = trouble.text.split(' ').next().unwrap_or_default();
-            let (key, title) = (format!("process {process}"), t.node_problem(node, details));
+            // UNTIL 0.5: the first word of the text. A cluster daemon of 0.3 does not name the process separately.
+            let process = match trouble.process.as_str() {
+                "" => trouble.text.split(' ').next().unwrap_or_default(),
+                process => process,
+            };
+            let (key, title) = (ProblemKey::Process(process.to_owned()), t.node_problem(node, details));
             return NodeProblem { node, key, is_urgent: true, title, text: t.run_wkctl_why(process) };
         }
-        TroubleKind::Waits | TroubleKind::Unspecified => ("waits", t.node_blocked(node), details),
+        TroubleKind::Waits | TroubleKind::Unspecified => (ProblemKey::NodeBlocked, t.node_blocked(node), details),
     };
     let is_urgent = !matches!(trouble.kind(), TroubleKind::Cut | TroubleKind::Waits | TroubleKind::Unspecified);
-    NodeProblem { node, key: key.into(), is_urgent, title, text }
+    NodeProblem { node, key, is_urgent, title, text }
 }
 
 #[cfg(test)]
@@ -91,7 +96,12 @@ mod tests {
 
     #[test]
     fn lists_remote_problems_once_and_skips_local_ones() {
-        let trouble = |node, kind: TroubleKind, text: &str| Trouble { node, kind: kind.into(), text: text.into() };
+        let trouble = |node, kind: TroubleKind, text: &str| Trouble {
+            node,
+            kind: kind.into(),
+            text: text.into(),
+            ..Trouble::default()
+        };
         let troubles = vec![
             trouble(3, TroubleKind::Away, "is away"),
             trouble(1, TroubleKind::Process, "gateway@0 keeps crashing"),
@@ -102,13 +112,13 @@ mod tests {
         let reply = NodesReply { node: 1, home: 1, troubles, ..NodesReply::default() };
         let problems = list_problems(Lang::English, &reply);
         let titles: Vec<_> =
-            problems.iter().map(|problem| (problem.node, problem.key.as_str(), problem.title.as_str())).collect();
+            problems.iter().map(|problem| (problem.node, problem.key.clone(), problem.title.as_str())).collect();
         assert_eq!(
             titles,
             [
-                (3, "node", "Node 3 is away"),
-                (2, "process gateway@0", "Node 2: gateway@0 keeps crashing"),
-                (2, "waits", "Something keeps node 2 from its work")
+                (3, ProblemKey::NodeUnreachable, "Node 3 is away"),
+                (2, ProblemKey::Process("gateway@0".into()), "Node 2: gateway@0 keeps crashing"),
+                (2, ProblemKey::NodeBlocked, "Something keeps node 2 from its work")
             ]
         );
         assert_eq!(problems[0].text, "Messages go on. If one more node fails, they stop.");

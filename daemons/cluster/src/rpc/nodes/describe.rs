@@ -119,6 +119,7 @@ pub(super) fn node_state(
         cannot_store: reported.cannot_store,
         lacks: reported.lacks,
         troubles: reported.troubles,
+        troubled_processes: reported.troubled_processes,
         processes: reported.table.into_iter().flat_map(|table| table.instances).map(public_fields).collect(),
         ..pb::NodeState::default()
     }

@@ -5,6 +5,7 @@ use super::state_cache::Sample;
 use crate::pages::cluster::describe_last_backup;
 use crate::pages::lang::{Lang, texts};
 use crate::pages::path;
+use crate::pages::problem_key::ProblemKey;
 
 /// A backup older than this is reported. The value allows for one missed daily backup. Unit: ms.
 const BACKUP_AGE_MS_MAX: u64 = 2 * 86_400_000;
@@ -21,7 +22,7 @@ pub(super) fn backup_issue(t: Lang, sample: &Sample) -> Option<Issue> {
     let age_ms = u64::try_from(sample.now_ms).unwrap_or(0).saturating_sub(backup_ms);
     let is_overdue = if backup_ms == 0 { sample.is_production } else { age_ms > BACKUP_AGE_MS_MAX };
     is_overdue.then(|| Issue {
-        key: "backup".into(),
+        key: ProblemKey::Backup,
         node: 0,
         is_urgent: false,
         title: describe_last_backup(t, backup_ms, sample.now_ms),

@@ -174,7 +174,8 @@ mod tests {
     #[test]
     fn local_failure_outranks_unreachable_node() {
         use wk_proto::cluster::v1::{NodeState, Trouble, TroubleKind};
-        let node_down = Trouble { node: 3, kind: TroubleKind::Away.into(), text: "is away".into() };
+        let node_down =
+            Trouble { node: 3, kind: TroubleKind::Away.into(), text: "is away".into(), ..Trouble::default() };
         let three_nodes =
             NodesReply { node: 1, home: 1, nodes: vec![NodeState::default(); 3], ..NodesReply::default() };
         let with_node_down = NodesReply { troubles: vec![node_down], ..three_nodes.clone() };

@@ -8,6 +8,7 @@ use super::backup;
 use super::state_cache::{FailingPlugin, HookFailure, Sample};
 use crate::pages::lang::Lang;
 use crate::pages::node_problems::{self, NodeProblem};
+use crate::pages::problem_key::ProblemKey;
 use crate::pages::timeline::Timeline;
 use crate::pages::{exit_reasons, path, root_cause};
 
@@ -23,8 +24,7 @@ const DISK_FULL_WARNING_MS: u64 = 14 * 86_400_000;
 /// An issue for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Issue {
-    /// Identifies the issue while it lasts: `process api@0`, `disk`.
-    pub key: String,
+    pub key: ProblemKey,
     /// The node with the problem. 0: this node, or the whole cluster.
     pub node: u32,
     /// True: the issue needs attention now. False: soon.
@@ -39,13 +39,8 @@ impl Issue {
     /// Returns whether the text may be sent in an alert. Configuration errors may not, because they quote lines of the
     /// file, which can contain secrets.
     pub(crate) fn is_safe_to_send(&self) -> bool {
-        self.key != "configuration"
+        self.key != ProblemKey::ConfigRefused
     }
-}
-
-/// Returns the key for the problems of a process.
-pub(crate) fn process_key(name: &str) -> String {
-    format!("process {name}")
 }
 
 /// Returns all issues, the urgent ones first.
@@ -66,7 +61,13 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
     }
     issues.extend(status.into_iter().flat_map(|status| config_issues(t, status)));
     if sample.open_logins {
-        issues.push(settings_issue(t, "logins", false, t.open_logins().into(), t.open_logins_text().into()));
+        issues.push(settings_issue(
+            t,
+            ProblemKey::OpenLogins,
+            false,
+            t.open_logins().into(),
+            t.open_logins_text().into(),
+        ));
     }
     issues.extend(disk_issue(t, sample));
     issues.extend(backup::backup_issue(t, sample));
@@ -75,7 +76,7 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
             let waited = t.duration(u64::try_from(webhook.lag_s).unwrap_or(0) * 1000);
             issues.push(extension_issue(
                 t,
-                "webhook",
+                ProblemKey::WebhookLag,
                 &webhook.name,
                 t.webhook_lagging(&webhook.name, waited),
                 t.webhook_lagging_text().into(),
@@ -84,7 +85,7 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
         if webhook.dead_letters > 0 {
             issues.push(extension_issue(
                 t,
-                "dead letters",
+                ProblemKey::DeadLetters,
                 &webhook.name,
                 t.has_dead_letters(&webhook.name, t.count(webhook.dead_letters.unsigned_abs())),
                 t.has_dead_letters_text().into(),
@@ -93,7 +94,7 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
     }
     issues.extend(sample.hook_failures.iter().map(|entry| hook_issue(t, *entry)));
     let failing_plugin = |FailingPlugin { name, error }: &FailingPlugin| {
-        extension_issue(t, "plugin", name, t.plugin_fails(name), t.translate(error))
+        extension_issue(t, ProblemKey::Plugin, name, t.plugin_fails(name), t.translate(error))
     };
     issues.extend(sample.plugins.iter().map(failing_plugin));
     issues.sort_by_key(|issue| !issue.is_urgent);
@@ -101,7 +102,7 @@ pub fn collect_issues(t: Lang, status: Option<&Snapshot>, sample: &Sample, nodes
 }
 
 fn process_issue(t: Lang, instance: &InstanceStatus, timeline: Option<&Timeline>, now_ms: i64) -> Option<Issue> {
-    let (key, href) = (process_key(&instance.name), path(&["processes", &instance.name]));
+    let (key, href) = (ProblemKey::Process(instance.name.clone()), path(&["processes", &instance.name]));
     let issue = |is_urgent, title, text: String| {
         Some(Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_why() })
     };
@@ -139,16 +140,24 @@ fn process_issue(t: Lang, instance: &InstanceStatus, timeline: Option<&Timeline>
 }
 
 fn config_issues(t: Lang, status: &Snapshot) -> Vec<Issue> {
-    let refused = (!status.config_refused.is_empty())
-        .then(|| settings_issue(t, "configuration", true, t.config_refused().into(), status.config_refused.clone()));
-    let waiting = (!status.waiting_keys.is_empty())
-        .then(|| settings_issue(t, "settings", false, t.settings_pending().into(), status.waiting_keys.join(", ")));
+    let refused = (!status.config_refused.is_empty()).then(|| {
+        settings_issue(t, ProblemKey::ConfigRefused, true, t.config_refused().into(), status.config_refused.clone())
+    });
+    let waiting = (!status.waiting_keys.is_empty()).then(|| {
+        settings_issue(
+            t,
+            ProblemKey::PendingSettings,
+            false,
+            t.settings_pending().into(),
+            status.waiting_keys.join(", "),
+        )
+    });
     refused.into_iter().chain(waiting).collect()
 }
 
 fn disk_issue(t: Lang, sample: &Sample) -> Option<Issue> {
     let issue = |is_urgent, title, free_bytes| {
-        let key = "disk".to_owned();
+        let key = ProblemKey::Disk;
         let text = t.disk_left(t.bytes(free_bytes));
         let href = path(&["channels"]);
         Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_channels() }
@@ -161,37 +170,35 @@ fn disk_issue(t: Lang, sample: &Sample) -> Option<Issue> {
     Some(issue(false, t.disk_full_in(t.duration(full_in_ms)), free_bytes))
 }
 
-fn settings_issue(t: Lang, key: &str, is_urgent: bool, title: String, text: String) -> Issue {
-    Issue {
-        key: key.to_owned(),
-        node: 0,
-        is_urgent,
-        title,
-        text,
-        href: path(&["settings"]),
-        link_text: t.see_settings(),
-    }
+fn settings_issue(t: Lang, key: ProblemKey, is_urgent: bool, title: String, text: String) -> Issue {
+    Issue { key, node: 0, is_urgent, title, text, href: path(&["settings"]), link_text: t.see_settings() }
 }
 
 /// Creates an issue that links to the page of a webhook or plugin.
-fn extension_issue(t: Lang, kind: &str, name: &str, title: String, text: String) -> Issue {
-    let href = path(&["extensions", if kind == "plugin" { "plugins" } else { "webhooks" }, name]);
-    Issue { key: format!("{kind} {name}"), node: 0, is_urgent: false, title, text, href, link_text: t.see_why() }
+fn extension_issue(t: Lang, kind: fn(String) -> ProblemKey, name: &str, title: String, text: String) -> Issue {
+    let key = kind(name.to_owned());
+    let href = path(&["extensions", if matches!(key, ProblemKey::Plugin(_)) { "plugins" } else { "webhooks" }, name]);
+    Issue { key, node: 0, is_urgent: false, title, text, href, link_text: t.see_why() }
 }
 
 /// Creates an issue for a backend that decides about messages or channels, if its last answer could not be used.
 fn hook_issue(t: Lang, failure: HookFailure) -> Issue {
     let hook_effect = |refuses| if refuses { t.hook_effect_refuse() } else { t.hook_effect_allow() };
     let (key, title, text) = match failure {
-        HookFailure::HookDown { refuses } => ("hook", t.extensions_hook_down(), hook_effect(refuses)),
-        HookFailure::HookBadResponse { refuses } => ("hook", t.hook_bad_response(), hook_effect(refuses)),
-        HookFailure::DatasourceDown => ("datasource", t.extensions_datasource_down(), t.datasource_down_text()),
-        HookFailure::DatasourceBadResponse => ("datasource", t.datasource_bad_response(), t.datasource_down_text()),
+        HookFailure::HookDown { refuses } => (ProblemKey::Hook, t.extensions_hook_down(), hook_effect(refuses)),
+        HookFailure::HookBadResponse { refuses } => (ProblemKey::Hook, t.hook_bad_response(), hook_effect(refuses)),
+        HookFailure::DatasourceDown => {
+            (ProblemKey::Datasource, t.extensions_datasource_down(), t.datasource_down_text())
+        }
+        HookFailure::DatasourceBadResponse => {
+            (ProblemKey::Datasource, t.datasource_bad_response(), t.datasource_down_text())
+        }
     };
     let title = title.to_owned();
     let text = text.to_owned();
     let href = path(&["extensions"]);
-    Issue { key: key.to_owned(), node: 0, is_urgent: key == "hook", title, text, href, link_text: t.see_why() }
+    let is_urgent = key == ProblemKey::Hook;
+    Issue { key, node: 0, is_urgent, title, text, href, link_text: t.see_why() }
 }
 
 /// Returns an issue if a restart would give processes a new program or configuration.
@@ -202,7 +209,7 @@ pub(super) fn pending_restart_issue(t: Lang, status: Option<&Snapshot>) -> Optio
         })
     };
     let issue = |title: &str, text: &str, link_text| Issue {
-        key: "news".into(),
+        key: ProblemKey::PendingRestart,
         node: 0,
         is_urgent: false,
         title: title.into(),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use wk_base::error::error_chain;
-use wk_config::{ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError};
+use wk_config::{ConfigError, Env, Inputs, JsonError, LoadedConfig, Problem, RuntimeError, Source};
 use wk_tls::{CertFiles, CertProblem};
 use wk_types::{Daemon, Pool};
 
@@ -71,7 +71,7 @@ pub struct Config {
     pub pending_keys: Vec<String>,
     /// Source of each key that was set ([`wk_config::LoadedConfig::sources`]). Empty if the file was invalid and an
     /// older configuration is in use.
-    pub sources: BTreeMap<String, String>,
+    pub sources: BTreeMap<String, Source>,
     /// Values of keys from sources of lower priority ([`wk_config::LoadedConfig::overridden`]).
     pub overruled: BTreeMap<String, String>,
     /// First hexadecimal digits of the configuration's hash, shown in status.
@@ -262,7 +262,7 @@ impl Config {
     /// a running process cannot be corrected.
     pub fn reload(&self) -> Result<Self, LoadError> {
         let mut config = Self::load(&self.source, &self.env)?.check_files_limit()?.reject_if_emptied(&self.settings)?;
-        if config.ignored_problems.iter().any(|problem| !problem.source.starts_with("environment ")) {
+        if config.ignored_problems.iter().any(|problem| !matches!(problem.source, Source::Env(_))) {
             return Err(ConfigError { problems: config.ignored_problems }.into());
         }
         config.warnings.extend(config.certificate_notice());
@@ -271,8 +271,7 @@ impl Config {
 
     /// Returns [`LoadError::EmptyFile`] if the file has no keys left and the configuration differs from `previous`.
     pub fn reject_if_emptied(self, previous: &wk_config::Config) -> Result<Self, LoadError> {
-        let is_from_file =
-            |is_from_file: &String| !is_from_file.starts_with("environment ") && !is_from_file.starts_with("flag ");
+        let is_from_file = |source: &Source| matches!(source, Source::File(_));
         match &self.source.file {
             Some(file) if !self.sources.values().any(is_from_file) && self.settings != *previous => {
                 Err(LoadError::EmptyFile(file.clone()))

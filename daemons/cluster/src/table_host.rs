@@ -34,7 +34,7 @@ use wk_proto::node::v1::node_table_server::{NodeTable, NodeTableServer};
 use wk_rpc::ServeOptions;
 use wk_rpc::serve::ServeError;
 use wk_rpc::table::NODE_SOCKET;
-use wk_types::{Daemon, Incarnation, InstanceName, Pool};
+use wk_types::{Daemon, Incarnation, InstanceName, Pool, unit_status};
 
 use members::{JoinRefusal, LocalMembers, MemberId};
 use probe::ProbeTarget;
@@ -139,7 +139,7 @@ fn status_text(missing: &[InstanceName], admitted: bool) -> String {
     let units: Vec<String> = missing.iter().copied().filter(is_reported).map(unit).collect();
     let list = units.join(" ");
     match (units.is_empty(), admitted) {
-        (true, _) => "ready".to_owned(),
+        (true, _) => unit_status::READY.to_owned(),
         (false, true) => format!("ready without {list}: systemctl start {list}"),
         (false, false) => format!("ready, clients wait for {list}: systemctl start {list}"),
     }

@@ -28,7 +28,7 @@ pub(super) fn list_settings(config: &Config) -> pb::SettingsReply {
     let setting = |(key, value): (String, String)| pb::Setting {
         value: redact_secrets(&value),
         default: defaults.remove(&key).filter(|default| default != "***").unwrap_or_default(),
-        source: config.sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_default(),
+        source: config.sources.get(&key.to_ascii_lowercase()).map(ToString::to_string).unwrap_or_default(),
         waits: config.pending_keys.contains(&key),
         overruled: config
             .overruled

@@ -52,7 +52,7 @@ fn is_http_url(url: &str) -> bool {
 /// Adds every problem and warning.
 pub(crate) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Problem>, warnings: &mut Vec<String>) {
     let mut refuse = |key: &str, value: String, allowed: &str| {
-        let source = sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_else(|| "default".to_owned());
+        let source = sources.get(&key.to_ascii_lowercase()).cloned().unwrap_or_default();
         problems.push(Problem {
             component: component_for_key(key),
             key: key.to_owned(),

@@ -8,7 +8,7 @@ use serde_saphyr::{DuplicateKeyPolicy, Spanned};
 
 use crate::encoding;
 use crate::load::is_secret_key;
-use crate::problem::Problem;
+use crate::problem::{Problem, Source};
 use crate::schema::Config;
 use crate::typos::{self, KeyWords, Typo};
 use crate::value::RawValue;
@@ -232,7 +232,7 @@ impl Flattener<'_> {
             key: key.to_owned(),
             value: value.to_owned(),
             allowed: allowed.to_owned(),
-            source: format!("{}:{line}", self.name),
+            source: Source::File(format!("{}:{line}", self.name)),
         });
     }
 }

@@ -40,7 +40,7 @@ pub use env::Env;
 pub use load::{Inputs, JsonError, LoadedConfig, load, load_file};
 pub use machine::{local_ip_for, machine_ip};
 pub use memory::memory_limits;
-pub use problem::{ConfigError, Problem};
+pub use problem::{ConfigError, Problem, Source};
 pub use relocate::relocate;
 pub use runtime::{RUNTIME_BASE_BYTES_MAX, RuntimeError, is_trusted_base, runtime_bases, runtime_dir};
 pub use schema::*;

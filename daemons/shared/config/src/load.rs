@@ -9,7 +9,7 @@ use std::path::Path;
 use crate::encoding::Decoded;
 use crate::env::Env;
 use crate::file::{self, Entries};
-use crate::problem::{ConfigError, Problem, component_for_key};
+use crate::problem::{ConfigError, Problem, Source, component_for_key};
 use crate::schema::Config;
 use crate::section::{Constraint, KeyVisitor, Section, item_number};
 use crate::unused::{is_in_new_section, is_original_only, is_unused};
@@ -65,9 +65,8 @@ pub struct LoadedConfig {
     pub config: Config,
     /// Warnings of one line each, to be logged once.
     pub warnings: Vec<String>,
-    /// Source of each key that was set, by its name in lower case: `wukongim.yaml:12`, `environment WK_ADDR`,
-    /// `flag --data`.
-    pub sources: BTreeMap<String, String>,
+    /// Source of each key that was set, by its name in lower case.
+    pub sources: BTreeMap<String, Source>,
     /// Values that are probably mistakes, such as a time without a unit. A start ignores them with a warning
     /// ([`Problem::to_ignored_warning`]). `check` and `reload` refuse them.
     pub ignored_values: Vec<Problem>,
@@ -168,12 +167,12 @@ fn file_problem(source: &str, text: &str) -> Problem {
         key: String::new(),
         value: String::new(),
         allowed: text.to_owned(),
-        source: source.to_owned(),
+        source: Source::File(source.to_owned()),
     }
 }
 
 /// Keys that were set, in lower case, with their source.
-pub(crate) type KeySources = BTreeMap<String, String>;
+pub(crate) type KeySources = BTreeMap<String, Source>;
 
 /// Sets each key from the source with the highest priority.
 #[derive(Default)]
@@ -213,7 +212,7 @@ impl KeyVisitor for Loader {
             return;
         }
         if let Some(entry) = self.entries.get(&lower) {
-            let (source, line) = (format!("{}:{}", self.file_name, entry.line), entry.line);
+            let (source, line) = (Source::File(format!("{}:{}", self.file_name, entry.line)), entry.line);
             let problem_count = self.problems.len();
             self.set(&path, &entry.raw.clone(), source, target, constraint);
             if let Some(problem) = self.problems.get_mut(problem_count)
@@ -223,7 +222,7 @@ impl KeyVisitor for Loader {
             }
         }
         if let Some((var, text)) = self.vars.iter().find(|(var, _)| is_env_var_for(var, &path)).cloned() {
-            let source = format!("environment {var}");
+            let source = Source::Env(var);
             if encoding::has_undecodable(&text) {
                 self.problems.push(problem(&path, &RawValue::Text(text), "a value in UTF-8".to_owned(), source));
             } else {
@@ -231,7 +230,7 @@ impl KeyVisitor for Loader {
             }
         }
         if let Some((text, flag)) = self.flags.get(&lower).cloned() {
-            self.set(&path, &RawValue::Text(text), format!("flag {flag}"), target, constraint);
+            self.set(&path, &RawValue::Text(text), Source::Flag(flag), target, constraint);
         }
         self.known_keys.insert(lower, path);
     }
@@ -258,7 +257,7 @@ impl Loader {
         &mut self,
         path: &str,
         raw: &RawValue,
-        source: String,
+        source: Source,
         target: &mut dyn Value,
         constraint: Option<&dyn Constraint>,
     ) {
@@ -284,7 +283,7 @@ impl Loader {
     }
 
     /// Records the value of a key. It is used unless a later source overrides it.
-    fn record(&mut self, path: &str, value: String, source: String) {
+    fn record(&mut self, path: &str, value: String, source: Source) {
         // An invalid value from a lower source no longer matters.
         self.ignored_values.retain(|problem| problem.key != path);
         let key = path.to_ascii_lowercase();
@@ -331,7 +330,7 @@ impl Loader {
                     key: entry.key.clone(),
                     value,
                     allowed,
-                    source,
+                    source: Source::File(source),
                 });
             } else {
                 self.warnings.push(format!("unknown key: {} ({source}){hint}", entry.key));
@@ -347,7 +346,7 @@ impl Loader {
     }
 }
 
-fn problem(path: &str, raw: &RawValue, allowed: String, source: String) -> Problem {
+fn problem(path: &str, raw: &RawValue, allowed: String, source: Source) -> Problem {
     let value = if is_secret_key(path) { "***".to_owned() } else { raw.to_text() };
     Problem { component: component_for_key(path), key: path.to_owned(), value, allowed, source }
 }

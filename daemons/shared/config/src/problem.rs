@@ -2,6 +2,31 @@
 
 use std::fmt;
 
+/// Where a value comes from.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    /// The key is not set.
+    #[default]
+    Default,
+    /// The environment variable with this name.
+    Env(String),
+    /// A flag, such as `--data`.
+    Flag(String),
+    /// The file, usually with the line: `wukongim.yaml:12`.
+    File(String),
+}
+
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Default => f.write_str("default"),
+            Self::Env(name) => write!(f, "environment {name}"),
+            Self::Flag(flag) => write!(f, "flag {flag}"),
+            Self::File(location) => f.write_str(location),
+        }
+    }
+}
+
 /// One invalid value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Problem {
@@ -13,8 +38,8 @@ pub struct Problem {
     pub value: String,
     /// Allowed values, or a description of the problem.
     pub allowed: String,
-    /// Source of the value: `wukongim.yaml:12`, `environment WK_CLUSTER_ADDR`, `flag --data`.
-    pub source: String,
+    /// Source of the value.
+    pub source: Source,
 }
 
 impl Problem {

@@ -13,6 +13,7 @@ use wk_proto::node::v1 as pb;
 use wk_proto::node::v1::node_table_client::NodeTableClient;
 use wk_rpc::limits::RECONNECT_BACKOFF;
 use wk_rpc::table::NODE_SOCKET;
+use wk_types::unit_status::{PROBLEM_PREFIX, READY, WAITING_PREFIX};
 
 use crate::context::Context;
 use crate::launch::Launch;
@@ -178,12 +179,12 @@ impl RowHandler {
     }
 
     fn report_status(&self, state: pb::State) {
-        self.context.notifier().status(match state {
-            pb::State::Waiting => "waiting for the daemons it requires",
-            pb::State::Ready => "ready",
-            pb::State::Degraded => "says that it cannot take work",
-            pb::State::Draining => "draining",
-            _ => "starting",
+        self.context.notifier().status(&match state {
+            pb::State::Waiting => format!("{WAITING_PREFIX} for the daemons it requires"),
+            pb::State::Ready => READY.to_owned(),
+            pb::State::Degraded => format!("{PROBLEM_PREFIX} it cannot take work"),
+            pb::State::Draining => "draining".to_owned(),
+            _ => "starting".to_owned(),
         });
     }
 }

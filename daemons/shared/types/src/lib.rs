@@ -19,6 +19,7 @@ pub mod message_ids;
 pub mod permission;
 pub mod reason;
 pub mod sync_filter;
+pub mod unit_status;
 pub mod visitors;
 
 pub use bucket::{BUCKETS, Bucket, owner_slot};

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use wk_proto::node::v1::State;
 use wk_proto::supervisor::v1 as pb;
+use wk_types::unit_status::{PROBLEM_PREFIX, READY, WAITING_PREFIX};
 use wk_types::{Daemon, Exit, InstanceName, Pool};
 
 use crate::failure::Failure;
@@ -76,17 +77,17 @@ fn to_instance_status(properties: &BTreeMap<&str, &str>, now_us: u64) -> Option<
     let status_text = text("StatusText");
     let backoff_state = || (State::Backoff, format!("ended ({}), about to be started again", text("Result")));
     let (state, reason) = match (text("ActiveState"), text("SubState")) {
-        ("active" | "reloading", _) if status_text.starts_with("says that") => {
+        ("active" | "reloading", _) if status_text.starts_with(PROBLEM_PREFIX) => {
             (State::Degraded, status_text.to_owned())
         }
         // The daemon that serves the node table names missing daemons in its status text.
         ("active" | "reloading", _) => {
-            (State::Ready, if status_text == "ready" { String::new() } else { status_text.to_owned() })
+            (State::Ready, if status_text == READY { String::new() } else { status_text.to_owned() })
         }
         ("activating", "auto-restart") => backoff_state(),
         // The backoff after repeated crashes is a stop command of the unit.
         ("deactivating", "stop-post") if text("Result") != "success" => backoff_state(),
-        ("activating", _) if status_text.starts_with("waiting") => (State::Waiting, status_text.to_owned()),
+        ("activating", _) if status_text.starts_with(WAITING_PREFIX) => (State::Waiting, status_text.to_owned()),
         ("activating", _) => {
             (State::Starting, if status_text.is_empty() { "not ready yet".to_owned() } else { status_text.to_owned() })
         }

@@ -118,7 +118,7 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
                 String::new()
             };
             text.push(format!("\n{name} takes nothing{error_suffix}"));
-            let hint = if endpoint.error.contains(" 410") { "" } else { "; you need not do anything here" };
+            let hint = if endpoint.gone { "" } else { "; you need not do anything here" };
             text.push(format!("  Messages wait{retention} and are sent in order when it is back{hint}."));
             text.push(format!("  Is it back?                         wkctl webhook test {name}"));
             text.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));

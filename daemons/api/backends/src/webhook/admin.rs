@@ -168,6 +168,7 @@ impl RunningWebhooks {
             since_ms: health.failing_since_ms,
             error,
             away: health.is_unreachable,
+            gone: endpoint.is_gone(),
             requests,
             refused,
             waiting: backlog.events,

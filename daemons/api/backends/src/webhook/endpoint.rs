@@ -91,7 +91,7 @@ impl Endpoint {
 
     /// Whether the endpoint has answered several different requests with 410, which means that it wants no more events.
     /// Such an endpoint gets no events until an operator has tested it. A single 410 may be about one event only.
-    fn is_gone(&self) -> bool {
+    pub(super) fn is_gone(&self) -> bool {
         self.gone_body_hashes.lock().len() >= WEBHOOK_GONE_THRESHOLD
     }
 

@@ -19,6 +19,8 @@ pub enum DecodeError {
     Mismatch {
         /// Value that was found: `string`, `number 1.5`, ...
         value: String,
+        /// The value itself, if `value` has it: `1.5`.
+        literal: Option<String>,
         /// Position of the value: `struct field messageSendReq.channel_id`, or `value`.
         location: String,
         /// Type name of the original.
@@ -33,7 +35,7 @@ impl DecodeError {
     /// Replaces the name of the expected type.
     pub(crate) fn with_type_name(self, type_name: &'static str) -> Self {
         match self {
-            Self::Mismatch { value, location, .. } => Self::Mismatch { value, location, type_name },
+            Self::Mismatch { value, literal, location, .. } => Self::Mismatch { value, literal, location, type_name },
             other => other,
         }
     }
@@ -71,10 +73,15 @@ impl FieldPath {
             Node::List(_) | Node::Bytes(_) => "array".to_owned(),
             Node::Object(_) => "object".to_owned(),
         };
-        self.error_for_value(value, type_name)
+        self.error(value, None, type_name)
     }
 
-    pub fn error_for_value(&self, value: String, type_name: &'static str) -> DecodeError {
+    /// Creates an error that quotes the value. `kind`: `number` or `string`.
+    pub fn error_for_value(&self, kind: &str, literal: &str, type_name: &'static str) -> DecodeError {
+        self.error(format!("{kind} {literal}"), Some(literal.to_owned()), type_name)
+    }
+
+    fn error(&self, value: String, literal: Option<String>, type_name: &'static str) -> DecodeError {
         let location = match self.0.last() {
             None => "value".to_owned(),
             Some((struct_name, _)) => {
@@ -82,7 +89,7 @@ impl FieldPath {
                 format!("struct field {struct_name}.{}", path.join("."))
             }
         };
-        DecodeError::Mismatch { value, location, type_name }
+        DecodeError::Mismatch { value, literal, location, type_name }
     }
 }
 
@@ -124,7 +131,7 @@ macro_rules! integers {
                 match node {
                     Node::Null => Ok(()),
                     Node::Number(text) => {
-                        *self = text.parse().map_err(|_| field_path.error_for_value(format!("number {text}"), $go))?;
+                        *self = text.parse().map_err(|_| field_path.error_for_value("number", &text, $go))?;
                         Ok(())
                     }
                     other => Err(field_path.mismatch(&other, $go)),

@@ -14,7 +14,7 @@ use super::scan::Node;
 /// A double represents every integer below this number exactly.
 const EXACT_DOUBLE_LIMIT: u64 = 1 << 53;
 /// Name of the expected value in error texts.
-const TYPE_NAME: &str = "a message id";
+pub(super) const TYPE_NAME: &str = "a message id";
 /// Maximum number of characters that an error quotes from a wrong text.
 const QUOTED_CHARS_MAX: usize = 40;
 /// Programs write at least this many digits for a number with an exponent. Lua, and PHP with its old `precision`, write
@@ -137,11 +137,11 @@ impl Decode for RequestedId {
         let requested = match &node {
             Node::Null => return Ok(()),
             Node::Number(text) => {
-                Self::parse_number(text).ok_or_else(|| field_path.error_for_value(format!("number {text}"), TYPE_NAME))
+                Self::parse_number(text).ok_or_else(|| field_path.error_for_value("number", text, TYPE_NAME))
             }
             Node::Text(text) => Self::parse_text(text).ok_or_else(|| {
                 let quoted: String = text.chars().take(QUOTED_CHARS_MAX).collect();
-                field_path.error_for_value(format!("string {quoted:?}"), TYPE_NAME)
+                field_path.error_for_value("string", &format!("{quoted:?}"), TYPE_NAME)
             }),
             _ => Err(field_path.mismatch(&node, TYPE_NAME)),
         };

@@ -7,6 +7,7 @@
 //! is meant.
 
 use super::decode::{Decode, DecodeError, FieldPath};
+use super::requested_id;
 use super::scan::{Node, ScanError, scan_first};
 
 /// Minimum similarity at which an unknown name counts as a misspelled known one, from 0 to 1.
@@ -118,10 +119,11 @@ fn merge_field<T: Decode>(request: &mut T, name: &'static str, value: Node) -> R
     let value = if is_null { Node::Bool(true) } else { value };
     let merged = request.merge(Node::Object(vec![(name.to_owned(), value)]), &mut FieldPath::default());
     merged.map_err(|err| match err {
-        DecodeError::Mismatch { value, type_name, .. } => StrictError::InvalidValue {
+        DecodeError::Mismatch { value, literal, type_name, .. } => StrictError::InvalidValue {
             name,
             expected: describe_type(type_name).to_owned(),
-            found: if is_null { "null" } else { describe_value(&value) }.to_owned(),
+            found: if is_null { "null" } else { literal.as_deref().unwrap_or_else(|| describe_value(&value)) }
+                .to_owned(),
         },
         other => StrictError::InvalidValue { name, expected: "another value".to_owned(), found: other.to_string() },
     })
@@ -137,7 +139,7 @@ fn describe_type(kind: &'static str) -> &'static str {
         "int" | "int64" => "a whole number",
         "[]string" => "a list of texts",
         "[]uint32" | "[]int" | "[]int64" => "a list of whole numbers",
-        "a message id" => "a message id, such as \"2134882005774475264\"",
+        requested_id::TYPE_NAME => "a message id, such as \"2134882005774475264\"",
         other => other,
     }
 }
@@ -149,7 +151,7 @@ fn describe_value(value: &str) -> &str {
         "bool" => "true or false",
         "array" => "a list",
         "object" => "an object",
-        value => value.strip_prefix("number ").or_else(|| value.strip_prefix("string ")).unwrap_or(value),
+        other => other,
     }
 }
 

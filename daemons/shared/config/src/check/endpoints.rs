@@ -2,7 +2,7 @@
 
 use crate::events::{ALL_EVENTS, DEFAULT_ENDPOINT};
 use crate::load::KeySources;
-use crate::problem::{Problem, component_for_key};
+use crate::problem::{Problem, Source, component_for_key};
 use crate::schema::{Config, Endpoint};
 use crate::signing;
 use crate::value::Secret;
@@ -28,8 +28,8 @@ pub(super) fn check_items<T>(
     sources: &KeySources,
     problems: &mut Vec<Problem>,
 ) {
-    let mut refuse = |key: String, value: &str, allowed: String, source: Option<&String>| {
-        let (value, source) = (value.to_owned(), source.cloned().unwrap_or_else(|| "default".to_owned()));
+    let mut refuse = |key: String, value: &str, allowed: String, source: Option<&Source>| {
+        let (value, source) = (value.to_owned(), source.cloned().unwrap_or_default());
         problems.push(Problem { component: component_for_key(list), key, value, allowed, source });
     };
     if items.len() > ITEMS_MAX {

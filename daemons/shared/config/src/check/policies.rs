@@ -58,7 +58,7 @@ pub(super) fn check(config: &Config, sources: &KeySources, problems: &mut Vec<Pr
                 key: path(key.0),
                 value: key.1.show(),
                 allowed: format!("{relation} {}, which is {}{default_suffix}", path(other.0), other.1.show()),
-                source: source(key.0).cloned().unwrap_or_else(|| "default".to_owned()),
+                source: source(key.0).cloned().unwrap_or_default(),
             });
         }
     }

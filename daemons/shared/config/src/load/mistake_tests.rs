@@ -160,12 +160,13 @@ fn rejects_non_utf8_env_var() {
 fn unknown_encoding_error_names_the_line() {
     let error =
         load_bytes(&GB18030.encode("# 数据\nmode: debug # 模式\nrootDir: /数据\nmanagerToken: 密\n").0).unwrap_err();
-    let sources: Vec<_> = error.problems.iter().map(|p| p.source.as_str()).collect();
+    let sources: Vec<_> = error.problems.iter().map(|p| p.source.to_string()).collect();
     assert_eq!(sources, ["w.yaml:3", "w.yaml:4"], "{error}");
     assert!(error.to_string().contains("`rootDir: /数据` as gb18030") && !error.to_string().contains('密'), "{error}");
     let error = load_bytes(&WINDOWS_1252.encode("webhook:\n  focusEvents:\n    - a\n    - café\n").0).unwrap_err();
     assert!(
-        error.to_string().contains("`- café` as windows-1252") && error.problems[0].source == "w.yaml:4",
+        error.to_string().contains("`- café` as windows-1252")
+            && error.problems[0].source == Source::File("w.yaml:4".into()),
         "{error}"
     );
     let error = load_bytes(&GB18030.encode("# 数据\ntokenAuthOn：true\n").0).unwrap_err();

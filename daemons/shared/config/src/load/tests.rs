@@ -88,7 +88,7 @@ fn invalid_cluster_address_names_component_and_key() {
     assert_eq!(err.problems.len(), 1);
     let problem = &err.problems[0];
     assert_eq!(
-        (problem.component, problem.key.as_str(), problem.source.as_str()),
+        (problem.component, problem.key.as_str(), problem.source.to_string().as_str()),
         ("cluster", "cluster.addr", "wukongim.yaml:3")
     );
     assert!(err.to_string().contains("cluster: cluster.addr = \"invalid-address\""), "{err}");
@@ -294,7 +294,7 @@ fn scalars_keep_their_source_text() {
 #[test]
 fn yaml_error_reports_its_line() {
     let err = load_yaml("mode: debug\n  bad: [1\n").unwrap_err();
-    assert!(err.problems[0].source.starts_with("wukongim.yaml:"), "{err}");
+    assert!(err.problems[0].source.to_string().starts_with("wukongim.yaml:"), "{err}");
     assert!(load_yaml("# nothing\n").is_ok());
     assert!(load_yaml("").is_ok());
     assert!(load_yaml("- a\n- b\n").is_err());

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use wk_types::Daemon;
+use wk_types::unit_status::PROBLEM_PREFIX;
 
 use super::Context;
 use crate::health::{DRAIN, READY};
@@ -73,7 +74,7 @@ impl Context {
 
     pub(super) fn publish_status(&self) {
         if self.phase() == Phase::Ready {
-            let problem = self.inner.health.first_message().map(|reason| format!("says that {reason}"));
+            let problem = self.inner.health.first_message().map(|reason| format!("{PROBLEM_PREFIX} {reason}"));
             self.inner.notifier.status(&problem.unwrap_or_else(|| self.inner.status.lock().clone()));
         }
     }

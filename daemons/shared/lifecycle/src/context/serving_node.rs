@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use wk_base::clock::monotonic_ms;
 use wk_base::file::{self, MODE_DEFAULT, ignore_not_found};
 use wk_proto::peer::v1::Addresses;
-use wk_types::Daemon;
+use wk_types::{Daemon, unit_status};
 
 use super::Context;
 use crate::exit::{Exit, Failure};
@@ -223,7 +223,7 @@ impl Context {
             }
         }
         tracing::info!("there is work here from now on");
-        self.set_status("ready");
+        self.set_status(unit_status::READY);
         true
     }
 

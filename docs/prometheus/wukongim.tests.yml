@@ -195,6 +195,22 @@ tests:
               description: "`wkctl alerts` says why."
       - {eval_time: 40m, alertname: WuKongIMNobodyIsTold}
 
+  - name: a damaged row is read, and later the process restarts
+    interval: 1m
+    input_series:
+      - {series: 'wk_damaged_data_total{job="wukongim", instance="im:5300", id="1001", daemon="cluster", slot="0", kind="row"}', values: "0 2 2 0"}
+      - {series: 'wk_damaged_data_total{job="wukongim", instance="im:5300", id="1001", daemon="cluster", slot="0", kind="file"}', values: "0 0 0 0"}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: WuKongIMBug}
+      - eval_time: 1m
+        alertname: WuKongIMBug
+        exp_alerts:
+          - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: cluster, slot: "0"}
+            exp_annotations:
+              summary: cluster@0 of im:5300 met data that it cannot read
+              description: A bug of the server, or a damaged disk. `wkctl logs cluster` has the cause.
+      - {eval_time: 3m, alertname: WuKongIMBug}
+
   # The time of these tests begins in 1970, so an old backup is one of 1969.
   - name: an old backup gets a successor
     interval: 5m

@@ -20,7 +20,7 @@ const SECTIONS: &[(&str, &[&str])] = &[
     ("Api", &["daemons/api/business/src/metrics.rs"]),
     ("Plugin host", &["daemons/plugin-host/src/metrics.rs"]),
     ("Supervisor", &["supervisor/src/metrics.rs", "supervisor/src/control/metrics_page.rs"]),
-    ("Every process", &["daemons/shared/telemetry/src/process.rs"]),
+    ("Every process", &["daemons/shared/telemetry/src/process.rs", "daemons/shared/telemetry/src/damaged.rs"]),
 ];
 /// Identifiers that introduce a registration in the code, each with the kind of the metric and its number of labels.
 const KINDS: &[(&str, &str, usize)] = &[

@@ -6,6 +6,7 @@
 
 #![warn(missing_docs, clippy::missing_errors_doc)]
 
+mod damaged;
 mod log;
 mod merge;
 mod metrics;
@@ -13,6 +14,7 @@ mod process;
 mod rate_limit;
 pub mod trace;
 
+pub use damaged::{Damaged, OkOrReport, read_text_or_report};
 pub use log::{FilterError, Format, InitError, LogHandle, init};
 pub use merge::merge;
 pub use metrics::{

@@ -90,6 +90,7 @@ pub fn init(directives: &str, format: Format) -> Result<LogHandle, InitError> {
         }
     };
     installed.map_err(|_| InitError::AlreadyInstalled)?;
+    crate::damaged::log_early_report();
     Ok(LogHandle { filter: handle, initial_filter })
 }
 

@@ -9,16 +9,24 @@ use prometheus::{
     Opts, Registry, TextEncoder,
 };
 
-use crate::process;
+use crate::{damaged, process};
 
 /// Buckets for latencies inside a node. Unit: s; 100 µs to 10 s.
 pub const LATENCY_BUCKETS_S: &[f64] =
     &[0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// Registry of one process. Cheap to clone; all clones share the metrics.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Metrics {
     registry: Arc<Registry>,
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let metrics = Self { registry: Arc::default() };
+        metrics.register(IntCounterVec::clone(&damaged::COUNTERS));
+        metrics
+    }
 }
 
 impl fmt::Debug for Metrics {
@@ -107,7 +115,7 @@ impl HistogramVec {
 }
 
 impl Metrics {
-    /// Creates an empty registry.
+    /// Creates a registry that has only the metrics of every process.
     pub fn new() -> Self {
         Self::default()
     }

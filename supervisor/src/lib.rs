@@ -28,6 +28,7 @@ pub mod programs;
 pub mod resource_limits;
 pub mod service;
 pub mod spec;
+mod state_file;
 pub mod systemd;
 pub mod table;
 pub mod takeover;

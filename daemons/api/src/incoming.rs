@@ -7,6 +7,7 @@ use wk_business::node::pending_events::PendingEvents;
 use wk_business::node::pending_sends::PendingSends;
 use wk_link::item::{ApiSendack, Body as _, EventDone};
 use wk_link::{Delivery, Handler, Kind, Peer, PeerEvent};
+use wk_telemetry::{Damaged, OkOrReport as _};
 
 /// Receiver of the items of all workers.
 #[derive(Debug)]
@@ -39,10 +40,14 @@ impl Handler for ItemDispatcher {
                 continue;
             }
             let is_handled = match item.kind {
-                Kind::Sendack => ApiSendack::decode(&item.body).map(|ack| self.pending_sends.complete(ack)).is_ok(),
-                Kind::EventDone => {
-                    EventDone::decode(&item.body).map(|done| self.pending_events.complete(&done)).is_ok()
-                }
+                Kind::Sendack => ApiSendack::decode(&item.body)
+                    .map(|ack| self.pending_sends.complete(ack))
+                    .ok_or_report(Damaged::Item, "SENDACK")
+                    .is_some(),
+                Kind::EventDone => EventDone::decode(&item.body)
+                    .map(|done| self.pending_events.complete(&done))
+                    .ok_or_report(Damaged::Item, "result of an event")
+                    .is_some(),
                 _ => false,
             };
             if !is_handled {

@@ -6,6 +6,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_raft::{ProposeError, ReadError};
 use wk_store::StoreError;
+use wk_telemetry::Damaged;
 
 /// Suggested delay before a retry when a queue is full. Unit: ms.
 const RETRY_OVERLOADED_MS: u64 = 20;
@@ -105,6 +106,9 @@ impl From<ReadError> for Refusal {
 
 impl From<StoreError> for Refusal {
     fn from(error: StoreError) -> Self {
+        if matches!(error, StoreError::Malformed { .. }) {
+            Damaged::Row.count();
+        }
         if !matches!(error, StoreError::NotInMemory) {
             tracing::error!(err = %error, "read of the data database failed");
         }

@@ -17,6 +17,7 @@ mod temp_channels;
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_store::DataDb;
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::base_id;
 
 pub use limits::{Limits, RetentionSettings};
@@ -38,7 +39,9 @@ pub fn channel_usage(
     let channel = request.channel.as_ref().ok_or_else(|| Refusal::rejected("request has no channel"))?;
     let key =
         pb::RowKey { table: pb::Table::Retention.into(), id: base_id(&channel.id).to_owned(), sub: channel.r#type };
-    let overrides = metadata::row(db, &key)?.and_then(|row| pb::RetentionRow::decode(&*row).ok()).map(Limits::from);
+    let overrides = metadata::row(db, &key)?
+        .and_then(|row| pb::RetentionRow::decode(&*row).ok_or_report_row("retention row", &key.id))
+        .map(Limits::from);
     let limits = retention_settings.limits_for(channel_type(channel)?, overrides);
     Ok(pb::ExtentReply { bytes: browse::channel_bytes(db, channel)?, limits: Some(limits.into()) })
 }

@@ -35,6 +35,7 @@ use wk_rpc::ServeOptions;
 use wk_rpc::serve::ServeError;
 use wk_rpc::table::NODE_SOCKET;
 use wk_types::{Daemon, Incarnation, InstanceName, Pool, unit_status};
+use wk_telemetry::{Damaged, OkOrReport as _};
 
 use members::{JoinRefusal, LocalMembers, MemberId};
 use probe::ProbeTarget;
@@ -187,7 +188,9 @@ impl TableHost {
         let mut members =
             LocalMembers::new(context.config().cluster.node_id.into(), first_epoch, configured_slots(context.config()));
         let table_file = context.runtime_dir().join(TABLE_FILE);
-        let last_table = fs::read(&table_file).ok().and_then(|bytes| pb::Table::decode(bytes.as_slice()).ok());
+        let last_table = fs::read(&table_file)
+            .ok()
+            .and_then(|bytes| pb::Table::decode(bytes.as_slice()).ok_or_report(Damaged::File, table_file.display()));
         let restored = last_table
             .map_or(0, |table| members.restore(Duration::ZERO, table, |row| is_listening(&row.health_socket)));
         let (health_socket, link_socket) =

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use wk_link::item::{self, Body, Encoder, Receipt};
 use wk_link::sender::{PoisonedItem, Ticket};
 use wk_link::{Keep, Kind};
+use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, Step};
 use wk_types::{Bucket, ConnId, Pool, ProcessAddr, Reason};
 
@@ -132,7 +133,8 @@ impl Hub {
             WorkerMessage::Frame(frame, conns) => self.on_frame(&frame, &conns),
             WorkerMessage::UnroutedSendack(body) => match item::Sendack::decode(&body) {
                 Ok(ack) if self.in_flight.contains(ack.message_id) => self.on_sendack(&ack),
-                _ => {}
+                Ok(_) => {}
+                Err(err) => Damaged::Item.report("SENDACK", err),
             },
             WorkerMessage::ItemReceived(token) => self.on_item_received(token),
             WorkerMessage::SendSettled(id) => self.in_flight.mark_settled(id),
@@ -155,6 +157,7 @@ impl Hub {
         };
         if let Err(err) = result {
             self.metrics.item_errors.inc();
+            Damaged::Item.count();
             tracing::error!(?kind, %err, "item of a worker cannot be read");
         }
     }

@@ -17,6 +17,7 @@ use smallvec::{SmallVec, smallvec};
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
 use wk_link::sender::PoisonedItem;
+use wk_telemetry::Damaged;
 use wk_types::{Bucket, ConnId, Pool, ProcessAddr};
 
 use crate::hub::{Hub, HubDeps, SessionItem};
@@ -127,6 +128,7 @@ impl Hubs {
         let mut routed = RoutedMessages::new();
         let Ok(out) = item::FrameOut::decode(body) else {
             self.metrics.item_errors.inc();
+            Damaged::Item.count();
             tracing::error!("frame of a push worker cannot be read");
             return routed;
         };

@@ -19,6 +19,7 @@ use wk_proto::cluster::v1::dead_letter::What;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
 use wk_rpc::status::with_code;
 use wk_rpc::{CallError, ClusterDataClient};
+use wk_telemetry::Damaged;
 
 use crate::host::Host;
 use crate::limits::BACKLOG_COUNT_TIMEOUT;
@@ -87,7 +88,10 @@ impl Resender for DeadLetterResender<'_> {
             cluster::FindRequest { channel: position.channel.clone(), seqs: vec![position.seq], ..Default::default() };
         let records = self.cluster.find(request).await?.records;
         let entry = cluster::JournalEntry { channel: position.channel.clone(), records, ..Default::default() };
-        let messages = self.subscription.consumer.decode_entry(&entry).unwrap_or_default();
+        let messages = self.subscription.consumer.decode_entry(&entry).unwrap_or_else(|| {
+            Damaged::Row.report("message row", "it cannot be decoded");
+            Vec::new()
+        });
         if messages.is_empty() {
             return Ok(ResendOutcome::Obsolete);
         }

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use wk_base::clock::{unix_ms, unix_ms_u64};
 use wk_link::item::{Body as _, OfflineNotice};
 use wk_proto::wkplugin as kit;
-use wk_telemetry::LogRateLimiter;
+use wk_telemetry::{Damaged, LogRateLimiter, OkOrReport as _};
 
 use crate::calls::ReadyPlugin;
 use crate::envelope::Envelope;
@@ -89,7 +89,9 @@ impl ReceiveHookHandler {
 
     /// Handles a message. Returns false when it cannot be decoded.
     pub(crate) fn handle_item(&self, body: &[u8]) -> bool {
-        let Ok(offline) = OfflineNotice::decode(body) else { return false };
+        let Some(offline) = OfflineNotice::decode(body).ok_or_report(Damaged::Item, "offline notice") else {
+            return false;
+        };
         let bindings = self.host.bindings().get();
         // Ignore messages from users who are themselves bound to a plugin, because two plugins could answer each other
         // forever.

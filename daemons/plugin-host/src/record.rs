@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
 use wk_proto::wkplugin as kit;
+use wk_telemetry::Damaged;
 
 use crate::limits::PLUGIN_NO_BYTES_MAX;
 
@@ -130,8 +131,14 @@ impl RecordStore {
             if path.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            let parsed =
-                fs::read(&path).and_then(|text| serde_json::from_slice::<PluginRecord>(&text).map_err(io::Error::from));
+            let parsed = fs::read(&path).and_then(|text| {
+                let result = serde_json::from_slice::<PluginRecord>(&text);
+                // Valid JSON of another shape may be from another release.
+                if result.as_ref().is_err_and(|err| !err.is_data()) {
+                    Damaged::File.count();
+                }
+                result.map_err(io::Error::from)
+            });
             match parsed {
                 Ok(record) if plugin_no_error(&record.no).is_none() => records.push(record),
                 Ok(_) => tracing::warn!(file = %path.display(), "record of a plugin has no valid plugin_no"),

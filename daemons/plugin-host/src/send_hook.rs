@@ -13,6 +13,7 @@ use wk_link::item::{Body as _, HookDecision, HookRequest};
 use wk_link::{Delivery, LinkSet, Peer};
 use wk_proto::wkplugin as kit;
 use wk_telemetry::trace::{self, RefusedMessage};
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{ConnId, Reason};
 
 use crate::calls::ReadyPlugin;
@@ -44,7 +45,8 @@ impl SendHookHandler {
 
     /// Handles a request. Returns false when it cannot be decoded.
     pub(crate) fn handle_request(&self, worker: &Peer, item: &Delivery) -> bool {
-        let Ok((requester, request)) = RequestOrigin::decode_hook(worker, item) else { return false };
+        let decoded = RequestOrigin::decode_hook(worker, item).ok_or_report(Damaged::Item, "request for a hook");
+        let Some((requester, request)) = decoded else { return false };
         let conn = request.conn;
         if conn.is_none() {
             // A message without a connection comes from a backend, through the HTTP API. Plugins do not check such

@@ -19,6 +19,7 @@ use std::time::Instant;
 use tokio::sync::{broadcast, mpsc};
 use wk_ctl::event_format::event_json;
 use wk_proto::supervisor::v1 as pb;
+use wk_telemetry::Damaged;
 
 use crate::control::roles::Peer;
 use crate::metrics::Counters;
@@ -257,10 +258,6 @@ impl EventHub {
     }
 }
 
-fn from_json(line: &[u8]) -> Option<pb::Event> {
-    serde_json::from_slice(line).ok().filter(|event: &pb::Event| event.seq > 0)
-}
-
 /// Events in the last `bytes` of the file. The first line may be incomplete, and may even begin inside a character.
 fn read_last_events(path: &Path, bytes: u64) -> Vec<pb::Event> {
     let Ok(mut file) = File::open(path) else { return Vec::new() };
@@ -268,7 +265,19 @@ fn read_last_events(path: &Path, bytes: u64) -> Vec<pb::Event> {
     if file.seek(SeekFrom::Start(start)).is_err() {
         return Vec::new();
     }
-    BufReader::new(file).split(b'\n').map_while(Result::ok).filter_map(|line| from_json(&line)).collect()
+    let parse = |(index, line): (usize, Vec<u8>)| {
+        let result = serde_json::from_slice::<pb::Event>(&line);
+        // A line that ends early or has zero bytes was cut off by a crash. That is not damage.
+        if let Err(err) = &result
+            && err.is_syntax()
+            && !line.contains(&0)
+            && (start == 0 || index > 0)
+        {
+            Damaged::File.report(path.display(), err);
+        }
+        result.ok().filter(|event| event.seq > 0)
+    };
+    BufReader::new(file).split(b'\n').map_while(Result::ok).enumerate().filter_map(parse).collect()
 }
 
 /// Appends one line. A file over its size limit is renamed to `.1` first. If the file was moved away, a new one is

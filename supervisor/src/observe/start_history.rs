@@ -1,6 +1,5 @@
 //! Stores the times of the last full starts, from which dry runs estimate the next one.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,8 +42,7 @@ impl StartHistory {
 
 /// Recorded starts, latest first. Empty if the file is missing or has another format.
 pub fn load(path: &Path) -> Vec<StartTiming> {
-    let mut starts: Vec<StartTiming> =
-        fs::read(path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
+    let mut starts: Vec<StartTiming> = crate::state_file::read(path).unwrap_or_default();
     starts.truncate(START_HISTORY_MAX);
     starts
 }
@@ -68,7 +66,7 @@ mod tests {
             (0..9).map(|n| StartTiming { rows: Vec::new(), total: Duration::from_millis(n), overhead: None }).collect();
         save(&path, &starts).unwrap();
         assert_eq!(load(&path), starts[..START_HISTORY_MAX]);
-        fs::write(&path, "[{").unwrap();
+        std::fs::write(&path, "[{").unwrap();
         assert!(load(&path).is_empty());
     }
 }

@@ -40,7 +40,7 @@ impl LastConfig {
         let path = dir.join(FILE_NAME);
         let uid = rustix::process::geteuid().as_raw();
         let is_owned = fs::symlink_metadata(&path).is_ok_and(|m| m.is_file() && m.uid() == uid);
-        serde_json::from_str(&fs::read_to_string(path).ok().filter(|_| is_owned)?).ok()
+        if is_owned { crate::state_file::read(&path) } else { None }
     }
 
     /// Returns `env` with the folder in which the node was started. `None` if that is already the folder of `env`.

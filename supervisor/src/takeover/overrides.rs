@@ -8,6 +8,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 use wk_base::file::{self, MODE_DEFAULT};
+use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::Daemon;
 
 use crate::config::Config;
@@ -34,9 +35,12 @@ impl Overrides {
     }
 
     fn read(path: PathBuf) -> Self {
-        let text = fs::read_to_string(&path).unwrap_or_default();
+        let text = read_text_or_report(&path).unwrap_or_default();
         let parsed: Result<BTreeMap<String, Entry>, _> = serde_json::from_str(&text);
         if let Some(err) = parsed.as_ref().err().filter(|_| !text.is_empty()) {
+            if !err.is_data() {
+                Damaged::File.count();
+            }
             tracing::warn!(%err, path = %path.display(), "invalid overrides, using the configuration");
         }
         Self { path, entries: parsed.unwrap_or_default() }

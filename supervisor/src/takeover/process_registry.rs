@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use wk_base::file::{self, MODE_PRIVATE, ignore_not_found};
+use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::InstanceName;
 
 use crate::hash::fnv1a;
@@ -139,12 +140,13 @@ fn encode<'a>(lines: impl IntoIterator<Item = &'a RegistryLine>) -> io::Result<S
 }
 
 fn decode(line: &str) -> Option<RegistryLine> {
+    serde_json::from_str(verify_checksum(line)?).ok()
+}
+
+/// Returns the JSON of a line, if its checksum is correct.
+fn verify_checksum(line: &str) -> Option<&str> {
     let (checksum, json) = line.split_once(' ')?;
-    let checksum = u64::from_str_radix(checksum, 16).ok()?;
-    if checksum != fnv1a(json.as_bytes()) {
-        return None;
-    }
-    serde_json::from_str(json).ok()
+    (u64::from_str_radix(checksum, 16).ok()? == fnv1a(json.as_bytes())).then_some(json)
 }
 
 /// The registry file, and its present content.
@@ -164,7 +166,13 @@ impl ProcessRegistry {
 
     /// Reads the registry of the earlier supervisor. `None` if it is not usable.
     pub fn read(path: &Path) -> Option<RegistryState> {
-        RegistryState::parse(&fs::read_to_string(path).ok()?, &boot_id())
+        let text = read_text_or_report(path)?;
+        // An incomplete last line is not damage: the supervisor was killed while it wrote the line.
+        let (complete_lines, _) = text.rsplit_once('\n').unwrap_or_default();
+        if complete_lines.lines().any(|line| verify_checksum(line).is_none()) {
+            Damaged::File.report(path.display(), "wrong checksum");
+        }
+        RegistryState::parse(&text, &boot_id())
     }
 
     /// Writes the registry if anything has changed.

@@ -30,6 +30,7 @@ use wk_config::{BeforeSend, OnTimeout};
 use wk_link::hook_responses::{HookResponder, RequestOrigin};
 use wk_link::item::{Body as _, HookDecision, HookRequest};
 use wk_link::{Delivery, LinkSet, Peer};
+use wk_telemetry::Damaged;
 use wk_telemetry::trace::{self, BEFORE_SEND_HOOK, RefusedMessage};
 use wk_types::Reason;
 
@@ -94,6 +95,7 @@ impl HookHandler {
     /// briefly have different configurations.
     pub fn accept(&self, peer: &Peer, item: &Delivery) {
         let Ok((requester, request)) = RequestOrigin::decode_hook(peer, item) else {
+            Damaged::Item.count();
             tracing::error!(sender = peer.name(), "a question cannot be read");
             return peer.settle(item.position);
         };

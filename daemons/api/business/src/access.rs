@@ -6,6 +6,7 @@ use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_rpc::CallError;
+use wk_telemetry::OkOrReport as _;
 use wk_token::{Login, Refusal, UserTokenKeys};
 use wk_types::channel::{CMD_SUFFIX, Recipients, addressee, internal_id, person_peer, recipients};
 use wk_types::permission::{self, ChannelFlags, PermissionData, PermissionQuery};
@@ -64,12 +65,13 @@ pub async fn authenticate_user(
         .map_err(to_unavailable(READ_FAILED))?
         .into_iter()
         .map(|response| response.value.unwrap_or_default());
-    let ban_row = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default());
+    let ban_row = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default()).ok_or_report_row("channel row", uid);
     let now_ms = unix_ms();
     // Always compare with all tokens, so that the response time reveals nothing about them.
     let (mut is_valid, mut cause) = (false, Refusal::FlagMismatch);
     for (flag, row_query) in DeviceFlag::STANDARD.into_iter().zip(found) {
-        let Ok(pb::DeviceRow { token: stored, quit_ms, .. }) = pb::DeviceRow::decode(&*row_query) else { continue };
+        let device = pb::DeviceRow::decode(&*row_query).ok_or_report_row("device row", uid);
+        let Some(pb::DeviceRow { token: stored, quit_ms, .. }) = device else { continue };
         let signature_check = user_token_keys.verify_login(token, &Login { uid, flag, signed_out_ms: quit_ms, now_ms });
         // A signed token is for one device class, and the check for that class has the cause.
         cause = signature_check.err().filter(|refusal| *refusal != Refusal::FlagMismatch).unwrap_or(cause);
@@ -84,7 +86,7 @@ pub async fn authenticate_user(
         return Err(unauthorized());
     }
     let is_banned =
-        ban_row.map_err(|_| to_unavailable(READ_FAILED)(CallError::Mismatch.into()))?.without_expired(now_ms).ban;
+        ban_row.ok_or_else(|| to_unavailable(READ_FAILED)(CallError::Mismatch.into()))?.without_expired(now_ms).ban;
     if is_banned { Err(ApiError::Coded(Code::Banned, "this user is banned".into())) } else { Ok(()) }
 }
 
@@ -206,11 +208,11 @@ pub async fn authorize_write(
     let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, has_allow_list] =
         <[pb::Answer; 9]>::try_from(found).map_err(|_| decode_error())?;
     let now_ms = unix_ms();
-    let decode_info = |response: pb::Answer| {
-        let row = pb::ChannelInfoRow::decode(&*response.value.unwrap_or_default()).map_err(|_| decode_error())?;
-        Ok::<_, ApiError>(row.without_expired(now_ms))
+    let decode_info = |response: pb::Answer, id: &str| {
+        let row = pb::ChannelInfoRow::decode(&*response.value.unwrap_or_default()).ok_or_report_row("channel row", id);
+        row.map(|row| row.without_expired(now_ms)).ok_or_else(decode_error)
     };
-    let (is_muted, info) = (decode_info(user)?.send_ban, decode_info(info)?);
+    let (is_muted, info) = (decode_info(user, uid)?.send_ban, decode_info(info, &channel.id)?);
     let is_present = |response: pb::Answer| Some(response.number > 0);
     let permission_data = PermissionData {
         info: Some(ChannelFlags { ban: info.ban, disband: info.disband }),

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use serde::{Deserialize, Deserializer, Serialize};
 use wk_base::clock::unix_ms;
+use wk_telemetry::Damaged;
 
 use crate::actions::Action;
 use crate::limits::AUDIT_LOG_BYTES_MAX;
@@ -131,8 +132,7 @@ impl AuditLog {
         let mut found = Vec::new();
         for path in [path.clone(), rotated_path(&path)] {
             let collect_line = |line: &[u8]| {
-                let entry =
-                    serde_json::from_slice::<Entry>(line).ok().filter(|entry| entry.at_ms < before_ms && filter(entry));
+                let entry = parse_line(line, &path).filter(|entry| entry.at_ms < before_ms && filter(entry));
                 found.extend(entry.filter(|_| found.len() < limit));
                 found.len() < limit
             };
@@ -145,6 +145,18 @@ impl AuditLog {
         }
         found
     }
+}
+
+fn parse_line(line: &[u8], path: &Path) -> Option<Entry> {
+    let result = serde_json::from_slice(line);
+    // A line that ends early or has zero bytes was cut off by a crash. That is not damage.
+    if let Err(err) = &result
+        && err.is_syntax()
+        && !line.contains(&0)
+    {
+        Damaged::File.report(path.display(), err);
+    }
+    result.ok()
 }
 
 /// Passes the lines of a file to `on_line`, the last one first, until it returns false. So reading the newest lines

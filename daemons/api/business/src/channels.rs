@@ -11,6 +11,7 @@ use prost::Message as _;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
+use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
 use wk_types::channel::{base_id, has_special_chars};
 use wk_types::limits::ID_BYTES_MAX;
@@ -115,7 +116,7 @@ impl<'a> ChannelTarget<'a> {
         // A row that does not decode is treated as absent: the next write replaces it.
         Ok(response
             .value
-            .and_then(|bytes| pb::ChannelInfoRow::decode(&*bytes).ok())
+            .and_then(|bytes| pb::ChannelInfoRow::decode(&*bytes).ok_or_report_row("channel row", self.id))
             .map(|row| row.without_expired(unix_ms())))
     }
 }

@@ -3,6 +3,7 @@
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
+use wk_telemetry::Damaged;
 use wk_types::channel::person_channel_id;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType};
@@ -375,6 +376,7 @@ fn is_too_large(err: &NodeError) -> bool {
 /// [`CallError::Mismatch`] for broken records, which must not look like an empty page.
 pub fn decode_page(channel: &ChannelKey, records: &[u8]) -> Result<Vec<MessageResp>, NodeError> {
     let stored_message = StoredMessage::read_all(records).map_err(|err| {
+        Damaged::Row.count();
         tracing::error!(%err, ?channel, "records of a read are broken");
         CallError::Mismatch
     })?;

@@ -7,6 +7,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{KickRequest, OnlineConn};
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::has_special_chars;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{Bucket, ChannelType};
@@ -221,7 +222,8 @@ pub async fn list(
 
 fn decode_row(row: pb::PutRow, now_ms: i64) -> Vec<ActiveRestriction> {
     let key = row.key.unwrap_or_default();
-    let info = pb::ChannelInfoRow::decode(&*row.value).unwrap_or_default().without_expired(now_ms);
+    let info = pb::ChannelInfoRow::decode(&*row.value).ok_or_report_row("channel row", &key.id);
+    let info = info.unwrap_or_default().without_expired(now_ms);
     let since_ms = info.updated_at_ms;
     // Bans that a backend has set through the original's routes have neither a reason nor an end.
     let to_entry = |kind, restriction: Option<pb::Bar>| ActiveRestriction {

@@ -4,6 +4,7 @@ use prost::Message as _;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
+use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelKey;
 use wk_types::features::RETENTION;
 
@@ -150,7 +151,10 @@ pub async fn get_limits(
     if let Some(error) = response.error {
         return Err(to_api_error(wk_rpc::CallError::from(error).into()));
     }
-    let overrides = response.value.and_then(|row| pb::RetentionRow::decode(&*row).ok()).unwrap_or_default();
+    let overrides = response
+        .value
+        .and_then(|row| pb::RetentionRow::decode(&*row).ok_or_report_row("retention row", &channel.id))
+        .unwrap_or_default();
     let effective =
         monitor.channel_extent(channel_ref(&channel)).await.map_err(to_api_error)?.limits.unwrap_or_default();
     let to_dto =

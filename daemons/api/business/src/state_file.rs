@@ -7,17 +7,27 @@ use std::path::Path;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use wk_base::file::{self, MODE_PRIVATE};
+use wk_telemetry::Damaged;
 
 /// Reads the value that the previous process wrote. `None`: there is no file, or it cannot be read.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let result = match fs::read(path) {
-        Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
+        Ok(bytes) => parse(&bytes),
         Err(err) if err.kind() == io::ErrorKind::NotFound => return None,
         Err(err) => Err(err),
     };
     result
         .inspect_err(|err| tracing::warn!(%err, path = %path.display(), "a file of an earlier process cannot be read"))
         .ok()
+}
+
+/// Parses the JSON of a state file, and counts damage. Valid JSON of another shape may be from another release.
+pub(crate) fn parse<T: DeserializeOwned>(bytes: &[u8]) -> io::Result<T> {
+    let result = serde_json::from_slice::<T>(bytes);
+    if result.as_ref().is_err_and(|err| !err.is_data()) {
+        Damaged::File.count();
+    }
+    result.map_err(io::Error::from)
 }
 
 /// Replaces the file.

@@ -4,6 +4,7 @@
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{How, Kinds, List};
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{Recipients as Receivers, base_id, recipients};
 use wk_types::{ChannelType, SYSTEM_UID};
 
@@ -48,7 +49,8 @@ impl ImportRun {
         let stored = self.target.read_rows(changed.iter().map(|channel| key(channel)).collect()).await?;
         let mut replaced = 0;
         let row = |(channel, stored): (&&Channel, Option<Vec<u8>>)| {
-            let old = stored.and_then(|row| pb::ChannelInfoRow::decode(&*row).ok());
+            let old = stored
+                .and_then(|row| pb::ChannelInfoRow::decode(&*row).ok_or_report_row("channel row", &channel.channel_id));
             let row = pb::ChannelInfoRow {
                 ban: channel.ban == 1,
                 disband: channel.disband == 1,

@@ -8,6 +8,7 @@ use wk_base::clock::unix_ms;
 use wk_proto::api::v1::ImportPhase;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::{How, Kinds};
+use wk_telemetry::OkOrReport as _;
 use wk_types::NodeId;
 use wk_types::channel::base_id;
 use wk_types::message_ids::first_id;
@@ -189,7 +190,7 @@ impl ImportRun {
         let rows =
             self.target.read_rows(flag_changes.iter().map(|(channel_key, _)| key(channel_key)).collect()).await?;
         let changed = flag_changes.into_iter().zip(rows).filter_map(|((channel_key, flags), row)| {
-            let old = pb::ChannelInfoRow::decode(&*row?).ok()?;
+            let old = pb::ChannelInfoRow::decode(&*row?).ok_or_report_row("channel row", &channel_key.0)?;
             let large = flags.large;
             let send_ban = flags.send_ban;
             let allow_stranger = flags.allow_stranger;

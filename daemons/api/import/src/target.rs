@@ -17,6 +17,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::Code;
 use wk_proto::cluster::v1::command::Change;
 use wk_rpc::{CallError, ClusterDataClient};
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::base_id;
 use wk_types::features;
 
@@ -223,7 +224,8 @@ impl Target {
         let request =
             pb::ReadRequest { channel: Some(channel.clone()), first: seq, last: seq, limit: 1, newest: false };
         let reply = self.with_retries(|| self.cluster.read(request.clone())).await?;
-        Ok(StoredMessage::read_all(&reply.records).ok().and_then(|all| Some(all.first()?.message.message_id)))
+        let messages = StoredMessage::read_all(&reply.records).ok_or_report_row("message row", &channel.id);
+        Ok(messages.and_then(|all| Some(all.first()?.message.message_id)))
     }
 
     /// Stores messages, or closes or opens a log, depending on the request.

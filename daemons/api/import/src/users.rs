@@ -14,6 +14,7 @@ use wk_proto::Binding;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_proto::cluster::v1::{How, Kinds, List};
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{base_id, person_channel_id, person_parts};
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelType, SYSTEM_UID};
@@ -315,7 +316,9 @@ impl ImportRun {
         }
         let stored = self.target.read_rows(changed.iter().map(|(key, ..)| key.clone()).collect()).await?;
         let is_replaced = |(row, (_, device, _)): &(Option<Vec<u8>>, &(pb::RowKey, &Device, Fingerprint))| {
-            row.as_ref().and_then(|row| pb::DeviceRow::decode(&**row).ok()).is_some_and(|row| row.token != device.token)
+            row.as_ref()
+                .and_then(|row| pb::DeviceRow::decode(&**row).ok_or_report_row("device row", &device.uid))
+                .is_some_and(|row| row.token != device.token)
         };
         let replaced = stored.into_iter().zip(&changed).filter(is_replaced).count();
         let row = |device: &Device| pb::DeviceRow {

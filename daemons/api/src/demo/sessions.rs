@@ -12,6 +12,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use wk_base::file::{self, MODE_DEFAULT};
+use wk_telemetry::{Damaged, OkOrReport as _};
 
 use crate::limits::{
     DEMO_RATE_WINDOW, DEMO_SESSION_TTL_S, DEMO_SESSIONS_MAX, DEMO_VISITOR_SESSIONS_MAX, DEMO_WINDOW_REQUESTS_MAX,
@@ -171,14 +172,15 @@ impl Sessions {
         Ok(result)
     }
 
-    /// Reads the ids with their creation times. Invalid lines are ignored.
+    /// Reads the ids with their creation times. Invalid lines are skipped.
     fn read_file(&self) -> io::Result<Vec<(String, i64)>> {
         let text = match fs::read_to_string(&self.file) {
             Err(err) if err.kind() == io::ErrorKind::NotFound => String::new(),
             text => text?,
         };
         let line = |line: &str| {
-            line.split_once(' ').and_then(|(id, created_at)| Some((id.to_owned(), created_at.parse().ok()?)))
+            let (id, created_at) = line.split_once(' ').unwrap_or_default();
+            Some((id.to_owned(), created_at.parse::<i64>().ok_or_report(Damaged::File, self.file.display())?))
         };
         Ok(text.lines().filter_map(line).collect())
     }

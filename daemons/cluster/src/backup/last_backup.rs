@@ -1,13 +1,12 @@
 //! Records the newest completed backup in a small file, so that its age is known after a restart.
 
-use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use wk_base::clock::unix_ms_u64;
 use wk_base::file::{self, MODE_DEFAULT};
-use wk_telemetry::IntGauge;
+use wk_telemetry::{Damaged, IntGauge, OkOrReport as _, read_text_or_report};
 
 /// Name of the file in the folder of this daemon. It contains the time and the size of the backup.
 const FILE_NAME: &str = "backed-up";
@@ -24,11 +23,11 @@ impl LastBackup {
     /// Reads the file. If this fails, it assumes that there is no backup.
     pub(super) fn open(folder: &Path, time_gauge: IntGauge) -> Self {
         let path = folder.join(FILE_NAME);
-        let text = fs::read_to_string(&path).unwrap_or_default();
-        let newest = text
-            .trim()
-            .split_once(' ')
-            .and_then(|(created_at_ms, bytes)| Some((created_at_ms.parse().ok()?, bytes.parse().ok()?)));
+        let parse = |number: &str| number.parse::<u64>().ok_or_report(Damaged::File, path.display());
+        let newest = read_text_or_report(&path).and_then(|text| {
+            let (created_at_ms, bytes) = text.trim().split_once(' ').unwrap_or_default();
+            Some((parse(created_at_ms)?, parse(bytes)?))
+        });
         let this = Self { path, newest: Mutex::new(newest.unwrap_or_default()), time_gauge };
         this.update_gauge();
         this
@@ -86,7 +85,7 @@ mod tests {
             open().record(created_at_ms, bytes).unwrap();
             assert_eq!(open().newest(), (created_at_ms, bytes));
         }
-        fs::write(folder.path().join(FILE_NAME), "x y").unwrap();
+        std::fs::write(folder.path().join(FILE_NAME), "x y").unwrap();
         assert_eq!(open().newest(), (0, 0));
     }
 }

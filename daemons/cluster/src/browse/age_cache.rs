@@ -15,6 +15,7 @@ use prost::Message as _;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, ListKind, StoreError, keys as store_keys};
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::CMD_SUFFIX;
 use wk_types::hash::list_sort_key;
 use wk_types::{BUCKETS, Bucket};
@@ -163,18 +164,22 @@ fn summarize_row<'a>(list: ListKind, key: &'a [u8], value: &[u8]) -> Result<Opti
     let (id, sub_id) = keys::decode_row_key(key).ok_or_else(malformed)?;
     let with_time = |time_ms| RowSummary { time_ms, ..RowSummary::default() };
     let row = match list {
-        ListKind::Users => pb::UserRow::decode(value).map(|row| with_time(row.created_at_ms)).ok(),
-        ListKind::Devices => pb::DeviceRow::decode(value).map(|row| with_time(row.updated_at_ms)).ok(),
+        ListKind::Users => {
+            pb::UserRow::decode(value).ok_or_report_row("user row", id).map(|row| with_time(row.created_at_ms))
+        }
+        ListKind::Devices => {
+            pb::DeviceRow::decode(value).ok_or_report_row("device row", id).map(|row| with_time(row.updated_at_ms))
+        }
         ListKind::ChannelSettings | ListKind::ChannelLogs => {
             // A row that cannot be decoded is treated as empty, because the channel exists. The next write replaces it.
-            let row = pb::ChannelInfoRow::decode(value).unwrap_or_default();
+            let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", id).unwrap_or_default();
             Some(RowSummary {
                 flags: (u8::from(row.ban) * FLAG_BAN) | (u8::from(row.disband) * FLAG_DISBAND),
                 ..with_time(row.created_at_ms)
             })
         }
         ListKind::Restricted => pb::ChannelInfoRow::decode(value)
-            .ok()
+            .ok_or_report_row("channel row", id)
             .filter(|row| row.ban || row.send_ban)
             .map(|row| summarize_restrictions(&row)),
     };

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, StoreError, keys as store_keys};
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{CMD_SUFFIX, person_parts};
 use wk_types::{BUCKETS, Bucket, demo};
 
@@ -173,7 +174,7 @@ fn list_with_prefix(
         let (id, channel_type) = keys::decode_row_key(key).ok_or_else(malformed_key)?;
         count_scanned()?;
         if [0, channel_type].contains(&request.r#type) {
-            let row = pb::ChannelInfoRow::decode(value).unwrap_or_default();
+            let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", id).unwrap_or_default();
             let log_key = store_keys::chan(bucket, u8::try_from(channel_type).unwrap_or(0), id.as_bytes());
             page.consider(row.created_at_ms, id, channel_type, || Ok(db.get(Cf::Chan, &log_key)?.is_none()))?;
         }

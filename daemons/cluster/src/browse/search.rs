@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_store::{Cf, DataDb, Direction, StoreError, keys};
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::Bucket;
 
 use super::message_log::{MessageLog, SeqRow, decode_message, id_time_s};
@@ -264,7 +265,9 @@ impl<'a> Search<'a> {
         let find_key = |log: MessageLog<'_>| {
             let row = log.get(u64::from(cursor.seq))?;
             let row = row.filter(|(_, row)| {
-                decode_message(row).is_ok_and(|(_, message)| message.message_id == cursor.message_id)
+                decode_message(row)
+                    .ok_or_report(Damaged::Row, "message row")
+                    .is_some_and(|(_, message)| message.message_id == cursor.message_id)
             });
             row.map(|row| sort_key(&log, &row)).transpose()
         };
@@ -289,7 +292,7 @@ impl<'a> Search<'a> {
     fn matches_filter(&self, row: &[u8]) -> bool {
         let request = self.request;
         let matches = |filter: &str, value: &str| filter.is_empty() || filter == value;
-        decode_message(row).is_ok_and(|(_, message)| {
+        decode_message(row).ok_or_report(Damaged::Row, "message row").is_some_and(|(_, message)| {
             matches(&request.from_uid, message.from_uid)
                 && matches(&request.client_msg_no, message.client_msg_no)
                 && (request.payload.is_empty()
@@ -355,7 +358,8 @@ fn sort_key(log: &MessageLog<'_>, (seq, row): &SeqRow) -> Result<SortKey, StoreE
 }
 
 fn to_cursor(channel: &pb::ChannelRef, (seq, row): &SeqRow) -> pb::Place {
-    let message_id = decode_message(row).map_or(0, |(_, message)| message.message_id);
+    let message_id =
+        decode_message(row).ok_or_report_row("message row", &channel.id).map_or(0, |(_, message)| message.message_id);
     pb::Place { message_id, seq: seq_u32(*seq), channel: Some(channel.clone()) }
 }
 

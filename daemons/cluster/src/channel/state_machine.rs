@@ -5,6 +5,7 @@ use tokio::sync::watch;
 use wk_raft::{ApplyContext, Entry, MachineError, StateMachine};
 use wk_store::keys::{self, SysKind};
 use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
+use wk_telemetry::Damaged;
 use wk_types::{Bucket, MessageId};
 
 use super::cache::ChannelCache;
@@ -137,7 +138,10 @@ impl ChannelMachine {
         for entry in entries {
             responses.push(match command::decode(&entry.command) {
                 Ok(command) => self.execute(&mut state, entry, command)?,
-                Err(CommandError::Malformed) => refusal_response(Refusal::rejected("command is broken")),
+                Err(CommandError::Malformed) => {
+                    Damaged::Row.report("entry of the raft log", "malformed command");
+                    refusal_response(Refusal::rejected("command is broken"))
+                }
                 Err(CommandError::UnsupportedVersion(_)) => {
                     return Err(MachineError {
                         what: "command of a newer version: this node must be upgraded",

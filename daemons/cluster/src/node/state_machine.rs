@@ -13,6 +13,7 @@ use wk_link::codec::{DecodeError, Reader, put_text};
 use wk_raft::{ApplyContext, Entry, MachineError, StateMachine};
 use wk_store::keys::{SysKind, sys};
 use wk_store::{Batch, Cf, DataDb, GroupRows, StoreError};
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{BUCKETS, NodeId, features};
 
 use super::NODE_GROUP;
@@ -231,7 +232,9 @@ impl NodeStateMachine {
         let mut r = Reader::new(command);
         let Ok(version) = r.u8("version") else { return Ok(false) };
         let layout = match (version, r.u8("kind"), self.cluster_state.layout()) {
-            (VERSION, Ok(KIND_BOOTSTRAP), None) => Layout::decode(&mut r).ok(),
+            (VERSION, Ok(KIND_BOOTSTRAP), None) => {
+                Layout::decode(&mut r).ok_or_report(Damaged::Row, "entry of the raft log")
+            }
             (VERSION, ..) => None,
             (RAISE_FEATURES_VERSION, Ok(KIND_RAISE_FEATURES), layout) => {
                 let features = r.u32("features").unwrap_or(0);

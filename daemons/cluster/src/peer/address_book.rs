@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::NodeId;
 
 use super::handshake::HandshakeError;
@@ -30,7 +31,9 @@ impl AddressBook {
     /// Reads the file of an earlier process. Invalid lines are ignored.
     pub(super) fn parse(text: &str) -> Self {
         let line = |line: &str| {
-            line.split_once(' ').and_then(|(node, address)| Some((NodeId(node.parse().ok()?), address.to_owned())))
+            let (node, address) = line.split_once(' ').unwrap_or_default();
+            let node = node.parse::<u16>().ok_or_report(Damaged::File, "saved addresses of other nodes")?;
+            Some((NodeId(node), address.to_owned()))
         };
         Self { last_good: text.lines().filter_map(line).collect(), reported: BTreeMap::new() }
     }

@@ -12,6 +12,7 @@ use tokio::time::sleep;
 use wk_base::file::{self, MODE_DEFAULT};
 use wk_proto::peer::v1::Purpose;
 use wk_rpc::limits::RECONNECT_BACKOFF;
+use wk_telemetry::read_text_or_report;
 use wk_types::NodeId;
 
 use super::address_book::{self, AddressBook, advertised_address};
@@ -159,9 +160,8 @@ impl Shared {
 
 /// Reads the addresses that an earlier process has saved.
 pub(super) fn load_address_book(file: Option<&Path>) -> AddressBook {
-    // The error is ignored: the other known addresses are tried.
-    file.and_then(|file| std::fs::read_to_string(file).ok())
-        .map_or_else(AddressBook::default, |text| AddressBook::parse(&text))
+    // Without the file, the other known addresses are tried.
+    file.and_then(read_text_or_report).map_or_else(AddressBook::default, |text| AddressBook::parse(&text))
 }
 
 /// Saves the addresses of other nodes for the next process. Never returns.

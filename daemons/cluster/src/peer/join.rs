@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 use wk_base::clock::unix_ms;
 use wk_base::file::{self, MODE_DEFAULT};
 use wk_proto::peer::v1 as pb;
+use wk_telemetry::{Damaged, OkOrReport as _, read_text_or_report};
 use wk_types::{NodeId, features};
 
 use super::Links;
@@ -129,7 +130,9 @@ fn record_wait_reason(join_round: &mut JoinRound, address: &str, reason: &str) -
 /// Reads the random number of the data folder, or creates it.
 fn load_or_create_nonce(folder: &Path) -> Result<u64, JoinError> {
     let path = folder.join(JOIN_NONCE_FILE);
-    if let Some(nonce) = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok()) {
+    if let Some(text) = read_text_or_report(&path)
+        && let Some(nonce) = text.trim().parse::<u64>().ok_or_report(Damaged::File, path.display())
+    {
         return Ok(nonce);
     }
     fs::create_dir_all(folder)?;

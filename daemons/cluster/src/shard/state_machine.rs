@@ -6,6 +6,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_raft::{ApplyContext, Entry, MachineError, StateMachine};
 use wk_store::keys::{SysKind, prefix_end, sys};
 use wk_store::{Cf, DataDb, GroupRows, ListKind, StoreError};
+use wk_telemetry::{Damaged, OkOrReport as _};
 
 use super::command::{self, Command};
 use super::conversation::{self, ConversationRow};
@@ -63,7 +64,10 @@ impl SlotStateMachine {
         for entry in entries {
             let response = match Command::decode(&entry.command) {
                 Ok(command) => self.apply_command(entry.index, command),
-                Err(CommandError::Malformed) => Err(Refusal::rejected("command is broken").into()),
+                Err(CommandError::Malformed) => {
+                    Damaged::Row.report("entry of the raft log", "malformed command");
+                    Err(Refusal::rejected("command is broken").into())
+                }
                 Err(CommandError::UnsupportedVersion(_)) => {
                     return Err(MachineError {
                         what: "command of a newer version: this node must be upgraded",
@@ -171,7 +175,7 @@ impl SlotStateMachine {
     fn mark_restrictions_changed(&mut self, key: &pb::RowKey, new: &[u8]) -> Result<(), ApplyError> {
         if key.table() == pb::Table::ChannelInfo {
             let old = self.overlay.get(&self.db, &keys::row(key)?)?.unwrap_or_default();
-            if is_restricted(&old) || is_restricted(new) {
+            if is_restricted(&key.id, &old) || is_restricted(&key.id, new) {
                 self.overlay.batch().mark_list_changed(ListKind::Restricted, keys::bucket(&key.id));
             }
         }
@@ -291,8 +295,8 @@ impl SlotStateMachine {
     }
 }
 
-fn is_restricted(row: &[u8]) -> bool {
-    pb::ChannelInfoRow::decode(row).is_ok_and(|row| row.ban || row.send_ban)
+fn is_restricted(id: &str, row: &[u8]) -> bool {
+    pb::ChannelInfoRow::decode(row).ok_or_report_row("channel row", id).is_some_and(|row| row.ban || row.send_ban)
 }
 
 impl StateMachine for SlotStateMachine {

@@ -5,6 +5,7 @@ use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::reply::Result as ReplyResult;
 use wk_proto::cluster::v1::request::Op;
+use wk_telemetry::Damaged;
 
 use crate::client::{Client, TestMessage, append_request, group_channel};
 use crate::node::{Node, node_config};
@@ -355,6 +356,32 @@ async fn a_bucket_lists_its_channels_and_rows_once() {
     };
     assert_eq!((first.rows.len(), first.more, second.rows.len(), second.more), (3, true, 1, false));
     assert!(first.rows.iter().chain(&second.rows).all(|row| row.key.as_ref().unwrap().id.as_bytes() == row.value));
+    node.close().await;
+}
+
+#[tokio::test]
+async fn damaged_channel_row_is_listed_and_counted() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = Node::open_with(folder.path(), &node_config(folder.path(), 4)).await.unwrap();
+    let mut client = Client::connect(&node.socket).await;
+    let key = pb::RowKey { table: pb::Table::ChannelInfo.into(), id: "g".into(), sub: 2 };
+    // The value ends inside its first tag.
+    let put = pb::PutRow { key: Some(key.clone()), value: vec![0xff] };
+    let command = pb::Command { routing_id: "g".into(), change: Some(pb::command::Change::Put(put)) };
+    client.call(Op::Propose(pb::ProposeRequest { commands: vec![command] })).await.unwrap();
+
+    // Other tests in this process may increase the counter too.
+    let total_before = Damaged::Row.total();
+    let by_activity =
+        pb::ChannelsRequest { limit: 10, prefix: "g".into(), through: Some(1023), newest: true, ..Default::default() };
+    assert_eq!(list_channels(&mut client, by_activity).await, ["g"]);
+    assert!(Damaged::Row.total() > total_before);
+
+    let by_age = pb::NewestRequest { table: pb::Table::ChannelInfo.into(), limit: 10, ..Default::default() };
+    let ReplyResult::Newest(reply) = client.call_with_retry(Op::Newest(by_age)).await else {
+        unreachable!("no answer")
+    };
+    assert_eq!(reply.rows.into_iter().map(|row| row.key).collect::<Vec<_>>(), [Some(key)]);
     node.close().await;
 }
 

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use wk_base::clock::{millis, millis_i64};
 use wk_proto::cluster::v1 as pb;
-use wk_telemetry::LogRateLimiter;
+use wk_telemetry::{Damaged, LogRateLimiter};
 
 use crate::batch_sizer::{BatchSizer, NextStep};
 use crate::consumer::{Failure, FailureKind, Message};
@@ -197,6 +197,7 @@ impl Feed {
                     "journal entry cannot be read and is passed over"
                 );
                 self.shared.config.metrics.unreadable.inc();
+                Damaged::Row.count();
             }
             let blocked = entry
                 .channel

@@ -11,6 +11,7 @@ use wk_link::sender::LostItem;
 use wk_link::{Keep, Kind};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::{Recipients, base_id, recipients};
 use wk_types::{Bucket, ChannelType, ConnId, Daemon, Pool, ProcessAddr, Reason};
 
@@ -169,7 +170,7 @@ impl ChannelWorker {
         if entry.index <= self.buckets.tracker(bucket).cursor() || self.buckets.is_open(bucket) {
             return;
         }
-        let Ok(rows) = Row::read_all(&entry.records) else {
+        let Some(rows) = Row::read_all(&entry.records).ok_or_report_row("message row", &channel_ref.id) else {
             self.counts.malformed += 1;
             return;
         };

@@ -12,6 +12,7 @@ use wk_link::item::{self, Body as _};
 use wk_link::sender::Ticket;
 use wk_link::{Delivery, Keep, Kind};
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::{Bucket, ConnId, Daemon, Incarnation, MessageId, Pool, ProcessAddr};
 
@@ -231,7 +232,10 @@ impl ChannelWorker {
                     }
                     self.accept_message(incoming, &item, now);
                 }
-                Err(_) => self.fail_malformed(origin, output),
+                Err(err) => {
+                    Damaged::Item.report("message to store", err);
+                    self.fail_malformed(origin, output);
+                }
             },
             Kind::Pulled | Kind::Verdict | Kind::SendHook => {
                 let decoded = match delivery.kind {
@@ -243,19 +247,23 @@ impl ChannelWorker {
                     }
                     _ => item::SendHook::decode(&delivery.body).map(|item| self.set_plugins_enabled(item.enabled)),
                 };
-                self.counts.malformed += u64::from(decoded.is_err());
+                self.counts.malformed +=
+                    u64::from(decoded.ok_or_report(Damaged::Item, "item of the api or plugin host").is_none());
                 output.settle(origin);
             }
             Kind::PersonRulesChanged => {
-                match item::PersonRulesChanged::decode(&delivery.body) {
-                    Ok(item) => self.versions.bump(item.uid),
-                    Err(_) => self.counts.malformed += 1,
+                match item::PersonRulesChanged::decode(&delivery.body).ok_or_report(Damaged::Item, "change of rules") {
+                    Some(item) => self.versions.bump(item.uid),
+                    None => self.counts.malformed += 1,
                 }
                 output.settle(origin);
             }
             Kind::EditNotice => match self.enqueue_edit_notice(delivery.body, now) {
                 Ok(()) => output.settle(origin),
-                Err(_) => self.fail_malformed(origin, output),
+                Err(err) => {
+                    Damaged::Item.report("notice of an edit", err);
+                    self.fail_malformed(origin, output);
+                }
             },
             _ => self.fail_malformed(origin, output),
         }

@@ -3,6 +3,7 @@
 
 use wk_link::record::Message;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::Damaged;
 use wk_types::channel::{SYSTEM_UID, addressee, base_id, person_peer};
 use wk_types::permission::{self, ChannelFlags, MissingData, PermissionData, PermissionQuery};
 use wk_types::{ChannelType, Reason};
@@ -305,7 +306,10 @@ fn cache_permission(channel: &mut Channel, need: MissingData, uid: &str, version
                     channel.permissions.ban_until_ms = row.banned.map_or(0, |ban| ban.until_ms);
                     channel.permissions.info_version = version;
                 }
-                Err(_) => refuse_waiting(channel, uid),
+                Err(err) => {
+                    Damaged::report_row("channel row", &channel.key.id, err);
+                    refuse_waiting(channel, uid);
+                }
             }
         }
         MissingData::HAS_ALLOW_LIST => {

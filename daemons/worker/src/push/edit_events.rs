@@ -25,7 +25,7 @@ impl PushWorker {
                 }
             }
             Ok(edit) => self.send_edit_event(&edit, edit.channel_id, edit.receivers.iter(), output),
-            Err(_) => self.counts.malformed += 1,
+            Err(err) => self.counts.record_malformed("notice of an edit", &err),
         }
         output.settle(origin);
     }

@@ -21,7 +21,7 @@ impl PushWorker {
                 }
                 self.frames.send(0, output);
             }
-            Err(_) => self.counts.malformed += 1,
+            Err(err) => self.counts.record_malformed("event", &err),
         }
         self.settle_event(origin, body, output);
     }

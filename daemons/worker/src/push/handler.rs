@@ -8,6 +8,7 @@ use hashbrown::HashSet;
 use slab::Slab;
 use wk_link::item::{self, Body as _};
 use wk_link::{Delivery, Kind};
+use wk_telemetry::Damaged;
 use wk_types::{ConnId, Daemon, DeviceLevel, MessageId, ProcessAddr};
 
 use super::backlog::{Backlog, DeferredItem};
@@ -92,6 +93,14 @@ pub struct Counts {
     pub malformed: u64,
     /// Messages that plugins of their receivers did not get.
     pub plugin_drops: u64,
+}
+
+impl Counts {
+    /// Counts and reports an item that cannot be decoded.
+    pub(super) fn record_malformed(&mut self, what: &str, err: &wk_link::codec::DecodeError) {
+        self.malformed += 1;
+        Damaged::Item.report(what, err);
+    }
 }
 
 /// A Deliver in progress.
@@ -220,7 +229,7 @@ impl PushWorker {
                     }
                     self.sessions.insert(Conn::new(&session, sender.gateway_incarnation()));
                 }
-                Err(_) => self.counts.malformed += 1,
+                Err(err) => self.counts.record_malformed("new session", &err),
             },
             Kind::SessionDown => match item::ConnClosed::decode(&delivery.body) {
                 Ok(closed) => {
@@ -228,14 +237,14 @@ impl PushWorker {
                         self.on_conn_closed(conn);
                     }
                 }
-                Err(_) => self.counts.malformed += 1,
+                Err(err) => self.counts.record_malformed("closed session", &err),
             },
             Kind::Subscribe | Kind::Unsubscribe => match item::Subscription::decode(&delivery.body) {
                 Ok(subscription) if delivery.kind == Kind::Subscribe => {
                     self.sessions.subscribe(subscription.conn, subscription.channel_id)
                 }
                 Ok(subscription) => self.sessions.unsubscribe(subscription.conn, subscription.channel_id),
-                Err(_) => self.counts.malformed += 1,
+                Err(err) => self.counts.record_malformed("subscription", &err),
             },
             Kind::Receipts => item::Receipt::decode_all(&delivery.body)
                 .for_each(|receipt| output.trace_received(self.handle_recvack(receipt))),
@@ -244,11 +253,11 @@ impl PushWorker {
                 Ok(item::Recvack { conn, message_id, message_seq, .. }) => {
                     output.trace_received(self.handle_recvack(item::Receipt { conn, message_id, message_seq }));
                 }
-                Err(_) => self.counts.malformed += 1,
+                Err(err) => self.counts.record_malformed("RECVACK", &err),
             },
             Kind::Bound => match item::UserBindings::decode(&delivery.body) {
                 Ok(subscription) => self.update_plugin_uids(&subscription),
-                Err(_) => self.counts.malformed += 1,
+                Err(err) => self.counts.record_malformed("bindings of users", &err),
             },
             _ => self.counts.malformed += 1,
         }

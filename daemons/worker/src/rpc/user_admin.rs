@@ -19,6 +19,7 @@ use wk_proto::worker::v1::{
 use wk_rpc::limits::CONTROL_DEADLINE;
 use wk_rpc::status::with_code;
 use wk_rpc::{ClusterDataClient, TableWatch};
+use wk_telemetry::Damaged;
 use wk_types::{Bucket, ChannelType, ConnId, DeviceFlag, DeviceLevel, InstanceName, Reason};
 
 use super::changes::ChangeTracker;
@@ -75,7 +76,10 @@ impl UserAdminService {
             return Err(with_code(error.code(), error.detail.clone()));
         }
         let mut values = responses.into_iter().map(|response| response.value);
-        let unreadable = |_| with_code(Code::Unspecified, "stored row cannot be read");
+        let unreadable = |err: prost::DecodeError| {
+            Damaged::report_row("channel or device row", uid, err);
+            with_code(Code::Unspecified, "stored row cannot be read")
+        };
         let info =
             values.next().flatten().map(|bytes| pb::ChannelInfoRow::decode(&*bytes)).transpose().map_err(unreadable)?;
         let user_exists = values.next().flatten().is_some();

@@ -7,6 +7,7 @@ use prost::Message as _;
 use smallvec::SmallVec;
 use wk_link::item;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::Damaged;
 use wk_types::{ConnId, DeviceFlag, DeviceLevel};
 use wk_wire::crypto::SessionKeys;
 
@@ -288,12 +289,13 @@ impl RowCache {
         }
         match kind {
             RowKind::Restrictions => {
-                let row = value.map(pb::ChannelInfoRow::decode).transpose()?.unwrap_or_default();
+                let row = value.map(pb::ChannelInfoRow::decode).transpose();
+                let row = row.inspect_err(|err| Damaged::report_row("channel row", uid, err))?.unwrap_or_default();
                 self.restrictions.insert(uid.into(), StoredRestrictions::from_row(&row));
             }
             RowKind::Device(flag) => {
-                let row = value.map(pb::DeviceRow::decode).transpose()?;
-                let row = row.map(|stored| {
+                let row = value.map(pb::DeviceRow::decode).transpose();
+                let row = row.inspect_err(|err| Damaged::report_row("device row", uid, err))?.map(|stored| {
                     let level = DeviceLevel(u8::try_from(stored.level).unwrap_or(0));
                     Device { token: stored.token.into(), level, quit_ms: stored.quit_ms }
                 });

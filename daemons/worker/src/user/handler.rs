@@ -12,6 +12,7 @@ use wk_link::record::Message;
 use wk_link::{Delivery, Kind};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::LogoutCause;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::limits::SEND_DEADLINE;
 use wk_types::visitors::can_write;
 use wk_types::{Bucket, ConnId, Daemon, DeviceFlag, MessageId, MessageSeq, Reason};
@@ -94,6 +95,14 @@ pub struct Counts {
     pub malformed: u64,
 }
 
+impl Counts {
+    /// Counts and reports an item that cannot be decoded.
+    fn record_malformed(&mut self, what: &str, err: &wk_link::codec::DecodeError) {
+        self.malformed += 1;
+        Damaged::Item.report(what, err);
+    }
+}
+
 /// Item to handle, now or later.
 #[derive(Debug)]
 pub(super) struct WorkItem {
@@ -120,7 +129,7 @@ impl<'a> DecodedItem<'a> {
             Kind::Send => item::Send::decode(body).map(Self::Send),
             _ => item::ConnClosed::decode(body).map(Self::Closed),
         }
-        .ok()
+        .ok_or_report(Damaged::Item, "item of a connection")
     }
 
     fn uid(&self) -> &'a str {
@@ -276,7 +285,7 @@ impl UserWorker {
                         output.track_conn(&session);
                         self.presence.insert(session);
                     }
-                    Err(_) => self.counts.malformed += 1,
+                    Err(err) => self.counts.record_malformed("new session", &err),
                 }
                 output.settle(origin);
             }
@@ -287,7 +296,7 @@ impl UserWorker {
             Kind::SendHook => {
                 match item::SendHook::decode(&delivery.body) {
                     Ok(hook) => self.include_device = hook.enabled,
-                    Err(_) => self.counts.malformed += 1,
+                    Err(err) => self.counts.record_malformed("state of the hook", &err),
                 }
                 output.settle(origin);
             }

@@ -14,13 +14,15 @@ use bytes::{BufMut, BytesMut};
 use hashbrown::HashMap;
 use wk_base::file::{self, MODE_DEFAULT};
 use wk_link::codec::{DecodeError, Reader, put_text};
-use wk_telemetry::LogRateLimiter;
+use wk_telemetry::{Damaged, LogRateLimiter};
 use wk_types::{ConnId, DeviceFlag};
 
 use crate::limits::ONLINE_FILE_STALE_MAX;
 
 /// Name and version of the format.
 const MAGIC: &[u8; 8] = b"wkroll\0\x01";
+/// Name of the file in reports of damage.
+const DESCRIPTION: &str = "file of connections";
 const OP_INSERT: u8 = 1;
 const OP_REMOVE: u8 = 0;
 
@@ -188,7 +190,13 @@ fn encode_frame(changes: &[u8]) -> Vec<u8> {
 /// Applies all complete frames of the file, and returns the connections that remain.
 fn decode_file(bytes: &[u8]) -> HashMap<ConnId, (DeviceFlag, Arc<str>)> {
     let mut conns = HashMap::new();
-    let Some(mut rest) = bytes.strip_prefix(MAGIC).map(Reader::new) else { return conns };
+    let Some(mut rest) = bytes.strip_prefix(MAGIC).map(Reader::new) else {
+        // The last byte is the version. Another version is not damage.
+        if !bytes.starts_with(&MAGIC[..MAGIC.len() - 1]) {
+            Damaged::File.report(DESCRIPTION, "unknown header");
+        }
+        return conns;
+    };
     while let Ok(changes) = next_frame(&mut rest) {
         let mut changes = Reader::new(changes);
         while let Ok((conn, entry)) = decode_change(&mut changes) {
@@ -204,7 +212,14 @@ fn decode_file(bytes: &[u8]) -> HashMap<ConnId, (DeviceFlag, Arc<str>)> {
 fn next_frame<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     let (len, checksum) = (reader.u32("length")?, reader.u32("checksum")?);
     let changes = reader.take(len as usize, "changes")?;
-    if crc32fast::hash(changes) == checksum { Ok(changes) } else { Err(DecodeError::OutOfRange("checksum")) }
+    if crc32fast::hash(changes) == checksum {
+        return Ok(changes);
+    }
+    // A crash can only affect the last frame.
+    if !reader.is_empty() {
+        Damaged::File.report(DESCRIPTION, "wrong checksum");
+    }
+    Err(DecodeError::OutOfRange("checksum"))
 }
 
 type Change = (ConnId, Option<(DeviceFlag, Arc<str>)>);

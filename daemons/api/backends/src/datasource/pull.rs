@@ -23,7 +23,7 @@ use wk_link::hook_responses::RequestOrigin;
 use wk_link::item::PullOutcome;
 use wk_link::{Delivery, Peer};
 use wk_proto::cluster::v1::List;
-use wk_telemetry::LogRateLimiter;
+use wk_telemetry::{Damaged, LogRateLimiter};
 
 use super::channel_flags::{self, ChannelFlags};
 use super::{DatasourceClient, DatasourceError};
@@ -58,6 +58,7 @@ impl PullHandler {
     /// for a moment, while worker and api have different configurations.
     pub fn accept(&self, peer: &Peer, item: &Delivery) {
         let Ok((requester, pull)) = RequestOrigin::decode_pull(peer, item) else {
+            Damaged::Item.count();
             tracing::error!(sender = peer.name(), "a request for channel data cannot be decoded");
             return peer.settle(item.position);
         };

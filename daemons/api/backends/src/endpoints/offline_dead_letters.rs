@@ -12,6 +12,7 @@ use wk_link::codec::Reader;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::ChannelType;
 
 use crate::webhook::notices::refresh::resolve_log;
@@ -90,9 +91,10 @@ pub(super) async fn refresh_body(
     if current.deleted || current.readers.len() == receivers.len() {
         return Ok(None);
     }
-    if let Some(stored_message) = StoredMessage::read(&mut Reader::new(&current.record))
-        .ok()
-        .filter(|stored_message| stored_message.message.message_id == notice.message_id)
+    if !current.record.is_empty()
+        && let Some(stored_message) = StoredMessage::read(&mut Reader::new(&current.record))
+            .ok_or_report(Damaged::Row, "message row")
+            .filter(|stored_message| stored_message.message.message_id == notice.message_id)
     {
         fields["payload"] = STANDARD.encode(stored_message.message.payload).into();
     }

@@ -9,6 +9,7 @@ use wk_proto::cluster::v1 as cluster;
 use wk_proto::cluster::v1::MessageChange;
 use wk_proto::cluster::v1::dead_letter::What;
 use wk_rpc::CallError;
+use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
 
 use super::{Endpoints, offline_dead_letters};
@@ -68,7 +69,8 @@ async fn message_body(
         .await?;
     let channel = position.channel.clone().unwrap_or_default();
     let kind = ChannelType(u8::try_from(channel.r#type).unwrap_or(0));
-    let Some(stored_message) = StoredMessage::read_all(&found.records).unwrap_or_default().pop() else {
+    let messages = StoredMessage::read_all(&found.records).ok_or_report_row("message row", &channel.id);
+    let Some(stored_message) = messages.unwrap_or_default().pop() else {
         return Ok(None);
     };
     let change = match stored_message.last_edit.map(|last_edit| last_edit.change) {

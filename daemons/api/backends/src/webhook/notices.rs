@@ -29,6 +29,7 @@ use wk_journal::spool::Spool;
 use wk_link::item::{Body as _, OfflineNotice, OnlineNotice};
 use wk_link::{Delivery, Kind, Peer};
 use wk_rpc::ClusterDataClient;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{Incarnation, NodeId};
 
 use super::endpoint::Endpoint;
@@ -70,8 +71,8 @@ impl NoticeRouter {
     pub fn accept(&self, peer: &Peer, item: Delivery) {
         let queues = if item.kind == Kind::Offline { &self.offline } else { &self.online };
         let is_decodable = match item.kind {
-            Kind::Offline => OfflineNotice::decode(&item.body).is_ok(),
-            _ => OnlineNotice::decode(&item.body).is_ok(),
+            Kind::Offline => OfflineNotice::decode(&item.body).ok_or_report(Damaged::Item, "offline notice").is_some(),
+            _ => OnlineNotice::decode(&item.body).ok_or_report(Damaged::Item, "online notice").is_some(),
         };
         if queues.is_empty() || !is_decodable {
             return peer.settle(item.position);

@@ -3,6 +3,7 @@
 use prost::Message as _;
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::OkOrReport as _;
 use wk_types::channel::base_id;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{BUCKETS, Bucket, ChannelKey};
@@ -102,10 +103,8 @@ pub async fn list(
 
 fn decode_row(row: pb::PutRow) -> Option<ChannelRow> {
     let key = row.key?;
-    Some((
-        pb::ChannelRef { id: key.id, r#type: key.sub },
-        pb::ChannelInfoRow::decode(&*row.value).ok()?.without_expired(unix_ms()),
-    ))
+    let info = pb::ChannelInfoRow::decode(&*row.value).ok_or_report_row("channel row", &key.id)?;
+    Some((pb::ChannelRef { id: key.id, r#type: key.sub }, info.without_expired(unix_ms())))
 }
 
 /// Finds channels by id, of one type or of all types.
@@ -123,7 +122,8 @@ async fn find_by_id(node: &dyn Node, filter: &ChannelFilter) -> Result<Vec<Chann
     let stored = lookup_all(node, types.clone().map(row).collect()).await?;
     let is_known: Vec<bool> = stored.iter().map(|response| response.value.is_some()).collect();
     let row = |response: &pb::Answer| {
-        let row = response.value.as_ref().and_then(|value| pb::ChannelInfoRow::decode(&**value).ok());
+        let value = response.value.as_deref().unwrap_or_default();
+        let row = pb::ChannelInfoRow::decode(value).ok_or_report_row("channel row", &filter.channel_id);
         row.unwrap_or_default().without_expired(unix_ms())
     };
     let found: Vec<ChannelRow> = types.map(channel).zip(stored.iter().map(row)).collect();

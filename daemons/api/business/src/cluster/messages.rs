@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::Bucket;
 use wk_types::channel::base_id;
 
@@ -91,7 +92,7 @@ async fn resolve_cursor_id(
     };
     let reply = services.monitor.search(request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
     let candidate_id = |found: &pb::Found| {
-        let records = StoredMessage::read_all(&found.record).ok()?;
+        let records = StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?;
         let stored_message =
             records.first().filter(|stored_message| seq == 0 || stored_message.message_seq == u64::from(seq))?;
         Some(stored_message.message.message_id)
@@ -180,7 +181,8 @@ async fn resolve_start(services: Services<'_>, filter: &mut pb::SearchRequest) -
 }
 
 fn to_entry(found: &pb::Found) -> Option<MessageLine> {
-    let (channel, records) = (found.channel.as_ref()?, StoredMessage::read_all(&found.record).ok()?);
+    let (channel, records) =
+        (found.channel.as_ref()?, StoredMessage::read_all(&found.record).ok_or_report(Damaged::Row, "message row")?);
     let stored_message = records.first()?;
     let message = &stored_message.message;
     Some(MessageLine {

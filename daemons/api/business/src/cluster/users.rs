@@ -6,6 +6,7 @@ use futures_util::future::try_join_all;
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::OnlineConn;
+use wk_telemetry::OkOrReport as _;
 use wk_types::Bucket;
 
 use super::channels::type_name;
@@ -29,7 +30,7 @@ pub type Device = (u32, pb::DeviceRow);
 pub async fn list_users(services: Services<'_>, uid: &str, paging: Paging) -> Result<Listed<UserLine>, ApiError> {
     let mut collector = PageCollector::new(paging);
     let insert = |collector: &mut PageCollector<(String, pb::UserRow)>, uid: String, value: &[u8]| {
-        if let Ok(row) = pb::UserRow::decode(value) {
+        if let Some(row) = pb::UserRow::decode(value).ok_or_report_row("user row", &uid) {
             collector.insert(sort_key_for(row.created_at_ms, &uid, 0), (uid, row));
         }
     };
@@ -94,8 +95,7 @@ async fn describe_user(
 /// the others in pages after it.
 pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Device>, NodeError> {
     let first = read_row(services, pb::Table::Device, uid).await?;
-    let mut devices: Vec<Device> =
-        first.and_then(|value| Some((0, pb::DeviceRow::decode(&*value).ok()?))).into_iter().collect();
+    let mut devices: Vec<Device> = first.and_then(|value| Some((0, decode_device(uid, &value)?))).into_iter().collect();
     let table = pb::Table::Device.into();
     let mut after = pb::RowKey { table, id: uid.to_owned(), sub: 0 };
     loop {
@@ -115,12 +115,16 @@ pub async fn read_devices(services: Services<'_>, uid: &str) -> Result<Vec<Devic
         let (last, all_same_user) =
             (found.last().map(|(key, _)| key.clone()), found.iter().all(|(key, _)| key.id == uid));
         let user_rows = found.into_iter().take_while(|(key, _)| key.id == uid);
-        devices.extend(user_rows.filter_map(|(key, value)| Some((key.sub, pb::DeviceRow::decode(&*value).ok()?))));
+        devices.extend(user_rows.filter_map(|(key, value)| Some((key.sub, decode_device(uid, &value)?))));
         match last {
             Some(last) if more && all_same_user => after = last,
             _ => return Ok(devices),
         }
     }
+}
+
+fn decode_device(uid: &str, value: &[u8]) -> Option<pb::DeviceRow> {
+    pb::DeviceRow::decode(value).ok_or_report_row("device row", uid)
 }
 
 /// `GET /cluster/devices`: devices of one user or of all users. `flag`: only this class. If `show_tokens` is set, the
@@ -147,7 +151,7 @@ pub async fn list_devices(
         );
         while let Some(found) = reader.next_rows(&collector).await? {
             for (key, value) in found.into_iter().filter_map(|row| Some((row.key?, row.value))) {
-                if let Ok(row) = pb::DeviceRow::decode(&*value) {
+                if let Some(row) = decode_device(&key.id, &value) {
                     insert(&mut collector, &key.id, (key.sub, row));
                 }
             }

@@ -7,7 +7,7 @@ use wk_base::clock::monotonic_ms;
 use wk_link::item::{Event, EventRefusal};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::{FINISH_KEY, MAIN_KEY, change_open_streams};
-use wk_telemetry::LogRateLimiter;
+use wk_telemetry::{LogRateLimiter, OkOrReport as _};
 use wk_types::channel::internal_id;
 use wk_types::features::CHANGES;
 use wk_types::limits::{ID_BYTES_MAX, STREAM_BYTES_MAX};
@@ -170,7 +170,9 @@ pub(crate) async fn find_stream(node: &dyn Node, client_msg_no: &str) -> Result<
     let response = node.lookup(vec![query]).await?.pop().unwrap_or_default();
     match response.error {
         Some(error) => Err(wk_rpc::CallError::from(error).into()),
-        None => Ok(response.value.and_then(|value| prost::Message::decode(&*value).ok())),
+        None => Ok(response.value.and_then(|value| {
+            <pb::StreamRow as prost::Message>::decode(&*value).ok_or_report_row("stream row", client_msg_no)
+        })),
     }
 }
 

@@ -15,6 +15,7 @@ use wk_base::clock::{monotonic_ms, unix_ms};
 use wk_link::item::Event;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::events::{MAIN_KEY, TIMEOUT_EVENT_PREFIX, change_open_streams, open_streams_key};
+use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
 use wk_types::channel::external_id;
 use wk_types::features::CHANGES;
@@ -104,7 +105,8 @@ async fn load_open_streams(
         .map(|client_msg_no| pb::Query { of: Some(pb::query::Of::Row(pb::StreamRow::key(client_msg_no))) })
         .collect();
     let row = |(client_msg_no, response): (&String, pb::Answer)| {
-        Some((client_msg_no.clone(), pb::StreamRow::decode(&*response.value?).ok()?))
+        let row = pb::StreamRow::decode(&*response.value?).ok_or_report_row("stream row", client_msg_no)?;
+        Some((client_msg_no.clone(), row))
     };
     let rows: Vec<_> = client_msg_nos
         .iter()

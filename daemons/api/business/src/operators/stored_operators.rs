@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use wk_node::password::{hash_password, write_atomically};
 
 use super::Rights;
+use crate::state_file;
 
 /// Maximum number of operators, because one page shows all of them.
 const OPERATORS_MAX: usize = 200;
@@ -95,7 +96,7 @@ impl OperatorStore {
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(err) => return Err(err),
         };
-        let file: OperatorsFile = serde_json::from_slice(&text)?;
+        let file: OperatorsFile = state_file::parse(&text)?;
         if file.version == VERSION {
             Ok(file.operators)
         } else {

@@ -5,6 +5,7 @@
 //! [`super::file`] reads and writes the file.
 
 use wk_business::text::fnv1a64;
+use wk_telemetry::Damaged;
 
 use super::series::{COLUMNS, Values};
 
@@ -69,7 +70,14 @@ impl Default for Ring {
 
 impl Ring {
     pub(super) fn parse(bytes: Vec<u8>) -> Result<Self, InvalidFormat> {
-        if bytes.len() == RING_BYTES && bytes.starts_with(MAGIC) { Ok(Self(bytes)) } else { Err(InvalidFormat) }
+        if bytes.len() == RING_BYTES && bytes.starts_with(MAGIC) {
+            return Ok(Self(bytes));
+        }
+        let is_other_version = bytes.starts_with(&MAGIC[..MAGIC.len() - 1]) && !bytes.starts_with(MAGIC);
+        if !is_other_version {
+            Damaged::File.count();
+        }
+        Err(InvalidFormat)
     }
 
     pub(super) fn bytes(&self) -> &[u8] {

@@ -20,6 +20,7 @@ use wk_base::clock::monotonic_ms;
 use wk_base::file::{self, MODE_DEFAULT, ignore_not_found};
 use wk_proto::peer::v1::Addresses;
 use wk_types::{Daemon, unit_status};
+use wk_telemetry::{Damaged, OkOrReport as _};
 
 use super::Context;
 use crate::exit::{Exit, Failure};
@@ -67,7 +68,7 @@ impl ServingLease {
     /// too.
     fn parse(text: &str) -> Option<Self> {
         let mut lines = text.lines();
-        let serving_node = lines.next()?.parse().ok()?;
+        let serving_node = lines.next().unwrap_or_default().parse::<u16>().ok_or_report(Damaged::File, "lease file")?;
         let mut next_line = || lines.next().unwrap_or_default().to_owned();
         let client_addrs = Addresses {
             tcp: next_line(),

@@ -15,6 +15,7 @@ use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::query::Of;
 use wk_proto::cluster::v1::{Code, EditResult};
 use wk_rpc::{CallError, ClusterDataClient};
+use wk_telemetry::OkOrReport as _;
 use wk_types::features::{CHANGES, EDITS};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelType, MessageId, MessageSeq};
@@ -141,7 +142,9 @@ async fn find_message(
     stream: &pb::EventsOf,
 ) -> Result<Option<(MessageId, u64)>, CallError> {
     let row = lookup(cluster, Of::Row(pb::StreamRow::key(&stream.client_msg_no))).await?;
-    let row = row.value.and_then(|value| pb::StreamRow::decode(&*value).ok());
+    let row = row
+        .value
+        .and_then(|value| pb::StreamRow::decode(&*value).ok_or_report_row("stream row", &stream.client_msg_no));
     let Some(row) = row.filter(|row| row.message_id != 0) else { return Ok(None) };
     if row.channel != stream.channel {
         return find_by_client_msg_no(cluster, stream).await;

@@ -6,6 +6,7 @@ use wk_base::clock::millis;
 use wk_link::Delivery;
 use wk_link::item::{Body as _, Event, EventDone, EventOut, EventRefusal, MessagesDeleted};
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{Bucket, ChannelKey, ChannelType, Incarnation};
 
 use super::completion::{CompletedMessage, StreamEnd};
@@ -138,7 +139,7 @@ impl Streams {
     /// Handles one [`Event`].
     pub fn on_item(&mut self, api: Sender, delivery: &Delivery, now: Now, output: &mut impl Output) {
         let origin = Origin::new(api.id, delivery.position);
-        let Ok(event) = Event::decode(&delivery.body) else {
+        let Some(event) = Event::decode(&delivery.body).ok_or_report(Damaged::Item, "event") else {
             self.counts.malformed += 1;
             return output.fail(origin);
         };

@@ -7,6 +7,7 @@ use wk_link::{Delivery, Keep, Kind, Outgoing};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::Table;
 use wk_rpc::limits::MESSAGE_BYTES_MAX;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{Bucket, ChannelKey, ChannelType};
 
 use super::completion::{CompletedMessage, StreamEnd};
@@ -77,6 +78,7 @@ impl Output for PoolOutput<'_> {
         origin: Origin,
     ) {
         if let Some(Err(err)) = completed.notice.map(|notice| self.worker.enqueue_edit_notice(notice, self.now)) {
+            Damaged::Item.count();
             tracing::error!(%err, "the notice of an edit cannot be decoded");
         }
         let index = self.worker.channels.get_or_insert(&channel.id, channel.kind, self.now.mono_ms);
@@ -112,7 +114,10 @@ impl ChannelPool {
     /// Handles one [`MessagesDeleted`].
     pub(in crate::channel) fn on_messages_deleted(&mut self, api: Sender, item: &Delivery) {
         let origin = Origin::new(api.id, item.position);
-        let Ok(deleted) = MessagesDeleted::decode(&item.body) else { return self.links.peers.fail(origin) };
+        let Some(deleted) = MessagesDeleted::decode(&item.body).ok_or_report(Damaged::Item, "notice of a deletion")
+        else {
+            return self.links.peers.fail(origin);
+        };
         self.streams.on_messages_deleted(&deleted);
         self.links.peers.settle(origin);
     }

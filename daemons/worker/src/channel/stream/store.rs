@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use prost::Message as _;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::{CallError, ClusterDataClient};
+use wk_telemetry::{Damaged, OkOrReport as _};
 
 pub use super::session::StoredStream;
 
@@ -24,7 +25,8 @@ pub async fn request_id(
             return Err(error.into());
         }
         // An unreadable row will be written again.
-        let stream_row = response.value.and_then(|value| pb::StreamRow::decode(&*value).ok());
+        let stream_row =
+            response.value.and_then(|value| pb::StreamRow::decode(&*value).ok_or_report(Damaged::Row, "stream row"));
         stored.push(StoredStream { events, stream_row, in_other_channel: false });
     }
     mark_in_other_channel(cluster, &streams, &mut stored).await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use wk_link::Kind;
 use wk_link::item::{self, Body as _};
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{ChannelType, DeviceLevel, MessageId};
 
 use super::{Job, Output, PushWorker, job_token};
@@ -50,7 +51,7 @@ impl<'a> FanOut<'a> {
 
 impl PushWorker {
     pub(super) fn fan_out(&mut self, origin: Origin, body: &Bytes, now: Now, output: &mut impl Output) {
-        let Ok(deliver) = item::Deliver::decode(body) else {
+        let Some(deliver) = item::Deliver::decode(body).ok_or_report(Damaged::Item, "message to deliver") else {
             self.counts.malformed += 1;
             output.settle(origin);
             return;

@@ -9,6 +9,7 @@ use wk_link::codec::Reader;
 use wk_link::item::{Body as _, Deliver};
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::{ConnId, MessageId};
 
 use super::{Output, PushWorker};
@@ -89,7 +90,10 @@ impl PushWorker {
                 conn.unacked.ack((message_id, deliver.message_seq));
                 continue;
             }
-            if let Ok(stored_message) = StoredMessage::read(&mut Reader::new(&current.record)) {
+            if !current.record.is_empty()
+                && let Some(stored_message) =
+                    StoredMessage::read(&mut Reader::new(&current.record)).ok_or_report(Damaged::Row, "message row")
+            {
                 deliver.message.payload = stored_message.message.payload;
             }
             let template = RecvTemplate::new(&deliver);

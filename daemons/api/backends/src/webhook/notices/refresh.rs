@@ -9,6 +9,7 @@ use wk_link::codec::Reader;
 use wk_link::item::{Body as _, OfflineNotice, Receivers};
 use wk_link::record::{Message, StoredMessage};
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::ChannelType;
 use wk_types::channel::{CMD_SUFFIX, internal_id};
 
@@ -56,8 +57,9 @@ pub(crate) fn resolve_log(kind: ChannelType, channel_id: &str, from_uid: &str, i
 /// Returns the notice as it must be sent now. Without receivers, nothing is sent for it. `None`: it stays as it is.
 pub(super) fn apply_changes(body: &[u8], current: &pb::Current) -> Option<Bytes> {
     let old = OfflineNotice::decode(body).ok().filter(|_| *current != pb::Current::default())?;
-    let stored_message = StoredMessage::read(&mut Reader::new(&current.record))
-        .ok()
+    let stored_message = Some(&current.record)
+        .filter(|record| !record.is_empty())
+        .and_then(|record| StoredMessage::read(&mut Reader::new(record)).ok_or_report(Damaged::Row, "message row"))
         .filter(|stored_message| stored_message.message.message_id == old.message.message_id);
     let payload = stored_message.map_or(old.message.payload, |stored_message| stored_message.message.payload);
     // The readers have the order of the receivers.

@@ -18,6 +18,7 @@ use wk_journal::spool::RowPosition;
 use wk_link::Kind;
 use wk_link::item::{Body as _, OfflineNotice, OnlineNotice};
 use wk_link::record::StoredMessage;
+use wk_telemetry::Damaged;
 use wk_types::{ChannelType, NodeId};
 
 use super::UnsettledNotice;
@@ -68,7 +69,7 @@ impl Notice {
         match (message, OnlineNotice::decode(&body)) {
             (Some(offline), _) => (offline.channel_type.0, offline.channel_id).hash(&mut hasher),
             (None, Ok(online)) => online.uid.hash(&mut hasher),
-            (None, Err(_)) => {}
+            (None, Err(err)) => Damaged::Row.report("notice in the spool", err),
         }
         Self { ordering_key: hasher.finish(), kind, body, owner, message_id, ready_at }
     }

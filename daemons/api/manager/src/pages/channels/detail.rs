@@ -15,6 +15,7 @@ use wk_business::limits::PAGE_DEADLINE;
 use wk_business::node::{Node, NodeError};
 use wk_business::restrictions::Kind;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::OkOrReport as _;
 
 use super::message_rows::{HistoryRow, Preview, history_rows};
 use super::name::{ChannelName, type_name, user_label};
@@ -190,7 +191,8 @@ async fn read_channel(pages: &Pages, request: &ReadRequest<'_>) -> Result<Channe
         tokio::try_join!(node.lookup(lookup_queries(name)), users, extent, read_messages(pages, request))?;
     let mut responses = responses.into_iter();
     let head = responses.next().unwrap_or_default().head.unwrap_or_default();
-    let info = responses.next().unwrap_or_default().value.and_then(|row| pb::ChannelInfoRow::decode(&*row).ok());
+    let info_row = responses.next().unwrap_or_default().value;
+    let info = info_row.and_then(|row| pb::ChannelInfoRow::decode(&*row).ok_or_report_row("channel row", &name.id));
     let (now_ms, t) = (unix_ms(), request.t.0);
     let info = info.map(|info| info.without_expired(now_ms));
     let ban = info

@@ -11,6 +11,7 @@ use wk_business::limits::PAGE_DEADLINE;
 use wk_business::node::NodeError;
 use wk_business::text::hex;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::OkOrReport as _;
 use wk_types::BUCKETS;
 use wk_types::channel::person_channel_id;
 
@@ -186,7 +187,7 @@ async fn load_rows(pages: &Pages, names: Vec<ChannelName>) -> Result<Vec<Channel
             info: row
                 .value
                 .as_ref()
-                .and_then(|row| pb::ChannelInfoRow::decode(&**row).ok())
+                .and_then(|row| pb::ChannelInfoRow::decode(&**row).ok_or_report_row("channel row", &name.id))
                 .unwrap_or_default()
                 .without_expired(unix_ms()),
             name,

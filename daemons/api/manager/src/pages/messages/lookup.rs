@@ -7,6 +7,7 @@ use wk_business::dto::{MessageResp, RequestedId};
 use wk_business::node::NodeError;
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
+use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelType;
 
 use super::channel_names::resolve_channels;
@@ -266,7 +267,7 @@ pub(super) fn result_from_error(err: &NodeError) -> SearchResult {
 }
 
 fn parse_message(channel: &pb::ChannelRef, records: &[u8]) -> Option<MessageInfo> {
-    let records = StoredMessage::read_all(records).ok()?;
+    let records = StoredMessage::read_all(records).ok_or_report_row("message row", &channel.id)?;
     let stored_message = records.first()?;
     let message = &stored_message.message;
     Some(MessageInfo {

@@ -11,6 +11,7 @@ use wk_journal::limits::BACKLOG_AGE_MIN;
 use wk_journal::spool::{Item, Row, RowPage, RowPosition, WriteError, split_into_rows};
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
+use wk_telemetry::Damaged;
 
 use super::{AbandonedUnit, FAILURE_LOG_LIMIT, NoticeQueue};
 use crate::limits::{SPOOL_AGE_MAX, SPOOL_BYTES_MAX, SPOOL_PAGE_ROWS, UNSPOOLED_BYTES_MAX};
@@ -285,6 +286,10 @@ impl NoticeQueue {
                 self.queue.extend(items.into_iter().map(notice));
             }
             Err(err) => {
+                // An unknown version or kind is not damage.
+                if !matches!(err, wk_link::codec::DecodeError::OutOfRange(_)) {
+                    Damaged::Row.count();
+                }
                 // Keep the row until it expires: another release may be able to read it.
                 tracing::error!(event = self.event, %err, "notices in the spool cannot be read");
                 self.row_refcounts.insert(row.position, 1);

@@ -94,7 +94,8 @@ impl Console {
     /// Writes only to the waiting caller. Text that does not fit into a full pipe is left out.
     pub fn write_to_waiter(&mut self, text: &str) {
         if let Some(waiter) = &mut self.waiter {
-            writeln!(waiter, "{text}").unwrap_or_default();
+            // The error is ignored: the pipe is full, or the caller is gone.
+            writeln!(waiter, "{text}").ok();
         }
     }
 
@@ -145,7 +146,8 @@ impl Console {
     /// Tells the waiting caller that the first start is over.
     pub fn release_waiter(&mut self, code: u8) {
         if let Some(mut waiter) = self.waiter.take() {
-            writeln!(waiter, "exit {code}").unwrap_or_default();
+            // The error is ignored: the caller may be gone.
+            writeln!(waiter, "exit {code}").ok();
         }
     }
 }
@@ -153,7 +155,7 @@ impl Console {
 /// Writes lines to `out`. If the reader is gone, lines are discarded, and the node goes on.
 fn line_writer(mut out: impl Write + Send + 'static) -> OutputQueue<String> {
     OutputQueue::new("console", LINES_MAX, move |text| {
-        writeln!(out, "{text}").and_then(|()| out.flush()).unwrap_or_default()
+        writeln!(out, "{text}").and_then(|()| out.flush()).ok();
     })
 }
 

@@ -86,8 +86,8 @@ pub(crate) struct ProcessEventSender {
 
 impl ProcessEventSender {
     pub(crate) async fn send(&self, event: ProcessEvent) {
-        // An error means that the engine has ended, and then events no longer matter.
-        self.tx.send(Msg::ProcessEvent(self.name, self.generation, event)).await.unwrap_or_default();
+        // The error is ignored: it means that the engine has ended, and then events no longer matter.
+        self.tx.send(Msg::ProcessEvent(self.name, self.generation, event)).await.ok();
     }
 }
 

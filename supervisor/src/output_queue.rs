@@ -60,7 +60,8 @@ impl<T> OutputQueue<T> {
             item = rejected;
             std::thread::park_timeout(FULL_RETRY_DELAY);
         }
-        done_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).unwrap_or_default();
+        // The error is ignored: after the deadline, the caller goes on without the flush.
+        done_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok();
     }
 }
 

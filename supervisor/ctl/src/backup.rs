@@ -301,8 +301,8 @@ fn status_failure(status: &Status) -> Failure {
 
 /// Prints to standard error, so that programs that read the output are not disturbed.
 fn warn(text: &str) {
-    // A write error means that standard error is closed.
-    writeln!(io::stderr(), "wkctl: {text}").unwrap_or_default();
+    // The error is ignored: it means that standard error is closed.
+    writeln!(io::stderr(), "wkctl: {text}").ok();
 }
 
 fn print_result(
@@ -324,9 +324,10 @@ fn print_result(
     );
     // With `-`, standard output contains the backup.
     if completed.path.is_none() {
-        writeln!(io::stderr(), "{text}").unwrap_or_default()
+        // The error is ignored: it means that standard error is closed.
+        writeln!(io::stderr(), "{text}").ok();
     } else {
-        writeln!(io::stdout(), "{text}")?
+        writeln!(io::stdout(), "{text}")?;
     }
     Ok(())
 }

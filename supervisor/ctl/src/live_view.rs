@@ -110,11 +110,11 @@ impl TerminalGuard {
 
 impl Drop for TerminalGuard {
     fn drop(&mut self) {
-        // An error means that the terminal is gone, so it need not be restored.
+        // Errors are ignored: they mean that the terminal is gone, so it need not be restored.
         if let Some(modes) = &self.saved_modes {
-            tcsetattr(io::stdin(), OptionalActions::Now, modes).unwrap_or_default();
+            tcsetattr(io::stdin(), OptionalActions::Now, modes).ok();
         }
-        write_stdout("\x1b[?25h\x1b[?1049l").unwrap_or_default();
+        write_stdout("\x1b[?25h\x1b[?1049l").ok();
     }
 }
 

@@ -199,7 +199,8 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         // After an interrupt or timeout, further output must begin on a new line.
-        self.clear().unwrap_or_default();
+        // The error is ignored: it means that standard output is closed.
+        self.clear().ok();
     }
 }
 

@@ -37,8 +37,8 @@ pub fn main(env: &Env) -> u8 {
         Err(failure) => {
             let value = serde_json::json!({ "code": failure.code, "error": failure.message });
             let text = format!("wkctl: {failure}");
-            // A write error means that standard error is closed.
-            writeln!(io::stderr(), "{}", json::render_line(output, &value, &text, &text)).unwrap_or_default();
+            // The error is ignored: it means that standard error is closed.
+            writeln!(io::stderr(), "{}", json::render_line(output, &value, &text, &text)).ok();
             failure.code
         }
     }

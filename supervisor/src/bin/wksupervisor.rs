@@ -105,7 +105,7 @@ enum Command {
 
 /// Prints a text. A write error is ignored, because it means that the reader has gone.
 fn print_line(text: &str) -> Exit {
-    writeln!(io::stdout(), "{text}").unwrap_or_default();
+    writeln!(io::stdout(), "{text}").ok();
     Exit::Success
 }
 
@@ -115,14 +115,16 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|command| command == "run")
         && let Err(err) = early_stop::arm(&env)
     {
-        writeln!(io::stderr(), "wksupervisor: install signal handlers: {err}").unwrap_or_default();
+        // The error is ignored: it means that standard error is closed.
+        writeln!(io::stderr(), "wksupervisor: install signal handlers: {err}").ok();
         return Exit::Bug.into();
     }
     let command = match Cli::try_parse() {
         Ok(cli) => cli.command,
         Err(message) => {
-            // A write error means that the stream is closed. Requested help or version text is not a usage error.
-            message.print().unwrap_or_default();
+            // The error is ignored: it means that the stream is closed.
+            message.print().ok();
+            // Requested help or version text is not a usage error.
             return (if message.use_stderr() { Exit::Usage } else { Exit::Success }).into();
         }
     };
@@ -156,8 +158,8 @@ fn main() -> ExitCode {
     match result {
         Ok(exit) => exit.into(),
         Err(error) => {
-            // A write error means that standard error is closed.
-            writeln!(io::stderr(), "wksupervisor: {}", error_chain(&error)).unwrap_or_default();
+            // The error is ignored: it means that standard error is closed.
+            writeln!(io::stderr(), "wksupervisor: {}", error_chain(&error)).ok();
             error.exit().into()
         }
     }
@@ -169,7 +171,8 @@ fn generator_exit_code(result: Result<(), GenerateError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            writeln!(io::stderr(), "wukongim-generator: {}", error_chain(&error)).unwrap_or_default();
+            // The error is ignored: it means that standard error is closed.
+            writeln!(io::stderr(), "wukongim-generator: {}", error_chain(&error)).ok();
             Exit::BadConfig.into()
         }
     }
@@ -177,12 +180,12 @@ fn generator_exit_code(result: Result<(), GenerateError>) -> ExitCode {
 
 /// Reports the result of `reap`. All leftover processes have ended.
 fn report_reaped(ReapResult { terminated, cgroup_error }: &ReapResult) -> Exit {
+    // Write errors are ignored: they mean that the stream is closed.
     if let Some(err) = cgroup_error {
-        writeln!(io::stderr(), "wksupervisor: controllers of the delegated group not taken back: {err}")
-            .unwrap_or_default();
+        writeln!(io::stderr(), "wksupervisor: controllers of the delegated group not taken back: {err}").ok();
     }
     if !terminated.is_empty() {
-        writeln!(io::stdout(), "ended what the supervisor left: {}", terminated.join(", ")).unwrap_or_default();
+        writeln!(io::stdout(), "ended what the supervisor left: {}", terminated.join(", ")).ok();
     }
     Exit::Success
 }

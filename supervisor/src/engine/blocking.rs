@@ -27,8 +27,8 @@ pub(crate) async fn run_blocking<T: Send + 'static, W: FnOnce() -> T + Send + 's
         tracing::warn!(%err, "no thread could be started, running the work on this one");
         return work();
     }
-    // This cannot fail or block: the thread waits for the work, and the queue has capacity.
-    work_tx.send(work).unwrap_or_default();
+    // The error is ignored: this cannot fail or block, because the thread waits and the queue has capacity.
+    work_tx.send(work).ok();
     match result_rx.await {
         Ok(result) => result,
         // No result means that the thread has panicked, which ends the process.

@@ -202,7 +202,8 @@ impl Children {
         if leftovers > 0 && exited_at.elapsed() < KILL_GRACE {
             child.tasks.spawn(async move {
                 tokio::time::sleep(LEFTOVER_POLL_INTERVAL).await;
-                engine_tx.send(Msg::ProcessExited(name, generation)).await.unwrap_or_default();
+                // The error is ignored: it means that the engine has ended.
+                engine_tx.send(Msg::ProcessExited(name, generation)).await.ok();
             });
             return is_first_check.then_some(ProcessEvent::LeftoversKilled);
         }
@@ -296,7 +297,8 @@ impl Children {
 /// Reports the end of a process.
 async fn watch_exit(process: Process, engine_tx: mpsc::Sender<Msg>, name: InstanceName, generation: u64) {
     match process.wait_for_exit().await {
-        Ok(()) => engine_tx.send(Msg::ProcessExited(name, generation)).await.unwrap_or_default(),
+        // The error is ignored: it means that the engine has ended.
+        Ok(()) => drop(engine_tx.send(Msg::ProcessExited(name, generation)).await),
         Err(err) => tracing::error!(%name, %err, "the end of this process cannot be watched"),
     }
 }

@@ -54,8 +54,8 @@ impl OperationLog {
         // The first event carries the number of the operation, so that its reader can reconnect.
         let first = pb::OpEvent { op, ..Default::default() };
         for event in std::iter::once(&first).chain(&entry.history) {
-            // The channel is larger than the history, so it has capacity.
-            tx.try_send(event.clone()).unwrap_or_default();
+            // The error is ignored: the channel is larger than the history, so it has capacity.
+            tx.try_send(event.clone()).ok();
         }
         if entry.result.is_none() {
             entry.subscribers.push(tx.clone());

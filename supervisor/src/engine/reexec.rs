@@ -157,8 +157,8 @@ impl Engine {
 fn send_refusal(refusal_tx: RefusalSender, refusal: Refusal) {
     tracing::warn!(%refusal, "supervisor not exchanged");
     if let Some(refusal_tx) = refusal_tx {
-        // An error means that the caller has left.
-        refusal_tx.send(refusal).unwrap_or_default();
+        // The error is ignored: it means that the caller has left.
+        refusal_tx.send(refusal).ok();
     }
 }
 

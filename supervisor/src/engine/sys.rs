@@ -147,7 +147,8 @@ extern "C" fn child_main(setup: *mut libc::c_void) -> libc::c_int {
     // SAFETY: the parent passed a `ChildSetup` that lives until we have left its memory.
     let setup = unsafe { &*setup.cast::<ChildSetup<'_>>() };
     if let Err(failure) = setup.prepare() {
-        setup.failure.set(failure).unwrap_or_default();
+        // The error is ignored: this cannot fail, because the value is set only here.
+        setup.failure.set(failure).ok();
     }
     // SAFETY: ends only this process, and does not run the exit handlers of the parent.
     unsafe { libc::_exit(127) }
@@ -170,7 +171,8 @@ impl ChildSetup<'_> {
         if let Ok(oom_score) =
             rustix::fs::open(c"/proc/self/oom_score_adj", OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())
         {
-            rustix::io::write(&oom_score, self.oom_score.as_bytes()).unwrap_or_default();
+            // The error is ignored: the process can run with the score that it has inherited.
+            rustix::io::write(&oom_score, self.oom_score.as_bytes()).ok();
         }
         if let Some(max) = self.program.files_max {
             let limit = Rlimit { current: Some(max), maximum: Some(max) };

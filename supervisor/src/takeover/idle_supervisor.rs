@@ -31,7 +31,8 @@ async fn stop_if_idle(dir: &Path) -> Option<()> {
     let (_, pidfd) = proc::open_pidfd(status.supervisor_pid)?;
     let mut events = client.stop(pb::OpRequest { supervisor_too: true, ..Default::default() }).await.ok()?.into_inner();
     while let Ok(Some(_)) = events.message().await {}
-    writeln!(io::stdout(), "replacing the resident supervisor, pid {}", status.supervisor_pid).unwrap_or_default();
+    // The error is ignored: it means that standard output is closed.
+    writeln!(io::stdout(), "replacing the resident supervisor, pid {}", status.supervisor_pid).ok();
     let exited = sys::register_readable(pidfd.as_fd()).ok()?;
     timeout(REPLACE_TIMEOUT, exited.readable()).await.ok()?.ok()?.retain_ready();
     Some(())

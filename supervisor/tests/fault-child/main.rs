@@ -379,7 +379,8 @@ fn main() -> anyhow::Result<()> {
                     for fd in 3..1024 {
                         let name = nix::sys::socket::getsockname::<nix::sys::socket::UnixAddr>(fd);
                         if name.is_ok_and(|n| n.path().is_some_and(|p| p.components().any(|c| c.as_os_str() == "h"))) {
-                            nix::sys::socket::shutdown(fd, nix::sys::socket::Shutdown::Both).unwrap_or_default();
+                            // The error is ignored: the socket may be closed already.
+                            nix::sys::socket::shutdown(fd, nix::sys::socket::Shutdown::Both).ok();
                         }
                     }
                     std::future::pending().await

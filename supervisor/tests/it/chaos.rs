@@ -82,8 +82,8 @@ async fn run_random_step(node: &mut TestNode, rng: &mut SplitMix64) {
             let pids: Vec<i32> =
                 status.instances.iter().filter_map(|i| i32::try_from(i.pid).ok()).filter(|pid| *pid > 0).collect();
             if !pids.is_empty() {
-                // The process may have ended already.
-                kill(Pid::from_raw(rng.choose(&pids)), Signal::SIGKILL).unwrap_or_default();
+                // The error is ignored: the process may have ended already.
+                kill(Pid::from_raw(rng.choose(&pids)), Signal::SIGKILL).ok();
             }
         }
         4 => node.kill_and_respawn_supervisor().await,

@@ -49,8 +49,8 @@ async fn restore_is_refused_for_running_node_with_moved_data() {
     assert_eq!(restore(&node, "--config", &config).await.0, Some(75), "the supervisor still runs");
     node.wkctl_ok(&["stop", "--supervisor"]).await;
     node.wait_for_exit().await;
-    // The supervisor may have created its folder again.
-    fs::rename(&data, node.dir().join("data.old-2")).unwrap_or_default();
+    // The supervisor may have created its folder again. The error is ignored: it means that there is none.
+    fs::rename(&data, node.dir().join("data.old-2")).ok();
     assert_eq!(restore(&node, "--config", &config).await, (Some(0), String::new()));
 }
 

@@ -60,7 +60,8 @@ impl PtySession {
         std::thread::spawn(move || {
             let mut buffer = [0; 4096];
             while let Ok(length @ 1..) = master.read(&mut buffer) {
-                output_tx.blocking_send(buffer[..length].to_vec()).unwrap_or_default();
+                // The error is ignored: the test may have ended.
+                output_tx.blocking_send(buffer[..length].to_vec()).ok();
             }
         });
         Self { child, master_input, output_rx, parser: vt100::Parser::new(ROWS, COLUMNS, 0) }

@@ -264,9 +264,8 @@ impl Slot {
 
     /// Sets whether the socket stays open across `exec`.
     fn set_inheritable(&self, inheritable: bool) {
-        // This cannot fail, because the descriptor is open.
-        rustix::io::fcntl_setfd(&self.socket, if inheritable { FdFlags::empty() } else { FdFlags::CLOEXEC })
-            .unwrap_or_default();
+        // The error is ignored: this cannot fail, because the descriptor is open.
+        rustix::io::fcntl_setfd(&self.socket, if inheritable { FdFlags::empty() } else { FdFlags::CLOEXEC }).ok();
     }
 }
 
@@ -296,7 +295,8 @@ impl Reactor {
         let conn_ids_issued = (self.next_conn + 1) * u64::from(self.wiring.reactor_count.max(1));
         // The send fails if the main thread has aborted the reexec. Then resume at once.
         if request.state_tx.send(PackedConns { clients, dropped_tls_conns, conn_ids_issued }).is_ok() {
-            request.thaw_rx.recv().unwrap_or_default();
+            // The error is ignored: a closed channel also means that the reactor resumes.
+            request.thaw_rx.recv().ok();
         }
         self.thaw(cancelled_sends)
     }

@@ -135,8 +135,8 @@ impl Membership {
 
     async fn send_report(&mut self, report: pb::JoinReport) {
         self.report = report;
-        // If the host is gone, the table stream ends. The next join then sends the current state.
-        self.reports.send(self.report.clone()).await.unwrap_or_default();
+        // The error is ignored: if the host is gone, the table stream ends, and the next join sends the current state.
+        self.reports.send(self.report.clone()).await.ok();
     }
 }
 

@@ -122,8 +122,8 @@ fn set_process_name() {
     let name = std::env::args_os().next().map(PathBuf::from);
     let name = name.as_deref().and_then(Path::file_name).and_then(|name| CString::new(name.as_encoded_bytes()).ok());
     if let Some(name) = name {
-        // The name is only for display, so errors do not matter.
-        nix::sys::prctl::set_name(&name).unwrap_or_default();
+        // The error is ignored: the name is only for display.
+        nix::sys::prctl::set_name(&name).ok();
     }
 }
 

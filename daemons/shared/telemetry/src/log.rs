@@ -66,8 +66,8 @@ impl LogHandle {
 
     /// Restores the filter that was set at the start.
     pub fn reset_filter(&self) {
-        // This fails only when the subscriber is gone, and then nothing is logged.
-        self.filter.reload(self.initial_filter.clone()).unwrap_or_default();
+        // The error is ignored: it means that the subscriber is gone, and then nothing is logged.
+        self.filter.reload(self.initial_filter.clone()).ok();
     }
 }
 

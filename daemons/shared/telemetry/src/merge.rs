@@ -37,8 +37,8 @@ pub fn merge<'a>(pages: impl Iterator<Item = (String, &'a str)>) -> String {
         for line in
             family.help_line.into_iter().chain(family.type_line).chain(family.samples.iter().map(String::as_str))
         {
-            // Writing to a string does not fail.
-            writeln!(out, "{line}").unwrap_or_default();
+            // The error is ignored: writing to a string cannot fail.
+            writeln!(out, "{line}").ok();
         }
     }
     out

@@ -28,12 +28,13 @@ impl Debugger {
         let (attached_tx, attached_rx) = mpsc::sync_channel(1);
         let thread = std::thread::spawn(move || {
             let threads = attach_threads(pid);
-            attached_tx.send(threads.as_ref().map(|_| ()).map_err(|err| anyhow!("{err:#}"))).unwrap_or_default();
-            // Nothing is ever sent. Closing the channel is the signal.
-            detach_rx.recv().unwrap_or_default();
+            // The error is ignored: the caller may be gone.
+            attached_tx.send(threads.as_ref().map(|_| ()).map_err(|err| anyhow!("{err:#}"))).ok();
+            // The error is ignored: nothing is ever sent, and closing the channel is the signal.
+            detach_rx.recv().ok();
             for thread in threads.unwrap_or_default() {
-                // A thread that was killed meanwhile cannot be detached.
-                ptrace::detach(thread, None).unwrap_or_default();
+                // The error is ignored: a thread that was killed meanwhile cannot be detached.
+                ptrace::detach(thread, None).ok();
             }
         });
         let debugger = Self { detach_tx: Some(detach_tx), thread: Some(thread) };

@@ -73,7 +73,8 @@ impl Progress {
     }
 
     fn print(&mut self, text: &str) {
-        self.out.write_all(text.as_bytes()).and_then(|()| self.out.flush()).unwrap_or_default();
+        // The error is ignored: the work goes on without a display of its progress.
+        self.out.write_all(text.as_bytes()).and_then(|()| self.out.flush()).ok();
     }
 }
 

@@ -150,12 +150,13 @@ impl ChartLine {
         };
         let heights: Vec<f32> = values.iter().map(|value| height(*value)).collect();
         let height_at = |x: usize| heights.get(x).copied().filter(|height| !height.is_nan());
+        // Errors are ignored: writing to a string cannot fail.
         for (x, y) in heights.iter().enumerate().filter(|(_, height)| !height.is_nan()) {
             let previous = x.checked_sub(1).and_then(height_at);
             match (previous, height_at(x + 1)) {
                 (None, next) => {
-                    write!(stroke, "M{x} {y}").unwrap_or_default();
-                    write!(area, "M{x} 100V{y}").unwrap_or_default();
+                    write!(stroke, "M{x} {y}").ok();
+                    write!(area, "M{x} 100V{y}").ok();
                     if next.is_none() {
                         // Draw a single value as a dash.
                         stroke.push_str("h.5");
@@ -165,8 +166,8 @@ impl ChartLine {
                 // Skip points in the middle of a horizontal part.
                 (Some(previous), Some(next)) if is_same_height(previous, *y) && is_same_height(next, *y) => {}
                 (_, next) => {
-                    write!(stroke, "L{x} {y}").unwrap_or_default();
-                    write!(area, "L{x} {y}").unwrap_or_default();
+                    write!(stroke, "L{x} {y}").ok();
+                    write!(area, "L{x} {y}").ok();
                     if next.is_none() {
                         area.push_str("V100Z");
                     }

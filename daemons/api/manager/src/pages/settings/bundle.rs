@@ -98,8 +98,8 @@ fn pack_tar_gz(files: &[(&str, String)], now_ms: i64) -> io::Result<Vec<u8>> {
 fn format_settings(reply: &pb::SettingsReply) -> String {
     reply.settings.iter().fold(String::new(), |mut text, setting| {
         let source = if setting.source.is_empty() { String::new() } else { format!("  # {}", setting.source) };
-        // Writing to a string cannot fail.
-        writeln!(text, "{}: {}{source}", setting.key, setting.value).unwrap_or_default();
+        // The error is ignored: writing to a string cannot fail.
+        writeln!(text, "{}: {}{source}", setting.key, setting.value).ok();
         text
     })
 }
@@ -115,7 +115,8 @@ async fn read_events(mut supervisor: Supervisor) -> Result<String, String> {
             (supervisor.events(pb::EventsRequest::default()).await?.into_inner(), String::new());
         while let Some(event) = stream.message().await? {
             let pb::Event { wall_ms, kind, instance, from, to, cause, text: message, .. } = event;
-            writeln!(text, "{} {kind} {instance} {from} {to} {cause} {message}", rfc3339(wall_ms)).unwrap_or_default();
+            // The error is ignored: writing to a string cannot fail.
+            writeln!(text, "{} {kind} {instance} {from} {to} {cause} {message}", rfc3339(wall_ms)).ok();
         }
         Ok(text)
     })
@@ -127,7 +128,8 @@ async fn read_logs(mut supervisor: Supervisor) -> Result<String, String> {
         let request = pb::LogsRequest { lines: LOG_LINES, ..Default::default() };
         let (mut stream, mut text) = (supervisor.logs(request).await?.into_inner(), String::new());
         while let Some(line) = stream.message().await? {
-            writeln!(text, "{} {}", line.instance, line.text).unwrap_or_default();
+            // The error is ignored: writing to a string cannot fail.
+            writeln!(text, "{} {}", line.instance, line.text).ok();
         }
         Ok(text)
     })
@@ -148,7 +150,8 @@ fn pseudonymize(lines: &str, hasher: &RandomState) -> String {
             let end = if PRIVATE_FIELDS.contains(&name) { value_end(after) } else { 0 };
             let (value, next) = after.split_at(end);
             if end > 0 {
-                write!(text, "~{:08x}", hasher.hash_one(value) >> 32).unwrap_or_default();
+                // The error is ignored: writing to a string cannot fail.
+                write!(text, "~{:08x}", hasher.hash_one(value) >> 32).ok();
             }
             rest = next;
         }

@@ -10,8 +10,8 @@ use wk_base::clock::micros;
 ///
 /// ```
 /// use std::time::Duration;
-/// static BAD_FRAME: wk_telemetry::RateLimited = wk_telemetry::RateLimited::every(Duration::from_secs(1));
-/// if let Some(suppressed) = BAD_FRAME.pass() {
+/// static BAD_FRAME: wk_telemetry::LogRateLimiter = wk_telemetry::LogRateLimiter::every(Duration::from_secs(1));
+/// if let Some(suppressed) = BAD_FRAME.check() {
 ///     tracing::warn!(suppressed, "malformed frame");
 /// }
 /// ```

@@ -10,7 +10,7 @@ pub(crate) fn check(sources: &[SourceFile]) -> anyhow::Result<()> {
     let mut problems = Vec::new();
     for file in sources
         .iter()
-        .filter(|source| source.path.ends_with("/src/metrics_doc.rs") && !source.path.starts_with("daemons/shared/"))
+        .filter(|source| source.path.ends_with("/src/metrics.rs") && !source.path.starts_with("daemons/shared/"))
     {
         // Search the whole folder of the daemon, such as `daemons/api/`, because it may have several crates.
         let end = file.path.match_indices('/').nth(1);

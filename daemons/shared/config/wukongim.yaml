@@ -155,7 +155,7 @@ cluster:
   # initNodes: [1001@10.0.0.1:11110, 1002@10.0.0.2:11110, 1003@10.0.0.3:11110]
   # seed: 1001@10.0.0.1:11110     # join an existing cluster
   # token: ""                     # the same on all nodes, 16 characters or more: `openssl rand -hex 16` makes one
-  role: replica                   # this and the replica counts have no effect: every node keeps a copy of everything
+  role: replica                   # this and the replica counts have no effect: every node has a replica of everything
   slotCount: 1024                 # fixed: another number has no effect
   slotGroupCount: 16              # bootstrap only
   slotReplicaCount: 3
@@ -244,8 +244,8 @@ supervisor:
   #       base: 200ms
   #       factor: 2
   #       cap: 30s
-  #       jitter: 0.2             # each pause varies by up to this fraction
-  #       resetAfter: 60s         # crashes are forgotten when the daemon was ready for this long, and for twice the last pause
+  #       jitter: 0.2             # each delay varies by up to this fraction
+  #       resetAfter: 60s         # crashes are forgotten when the daemon was ready for this long, and for twice the last delay
   #     liveness:                 # a daemon counts as hung after `failures` missed checks in a row; differing periods cost extra wake-ups
   #       period: 10s
   #       timeout: 2s

@@ -9,9 +9,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          description: "The node, its machine or only its api is away. Clients may be connected all the same: `wkctl status` on the machine says more."
+          description: "The node, its machine or only its api is down. Clients may still be connected: `wkctl status` on the machine says more."
 
-      # A process is missed when its metrics are, while the node answers. On a node that leads no group, workers and plugins rest: it keeps a copy.
+      # A process is missed when its metrics are, while the node answers. On a node that leads no group, workers and plugins stand by: it is a follower.
       - alert: WuKongIMProcessAway
         expr: |
           label_replace(up{job="wukongim"} == 1 unless on (job, instance) wk_gateway_sessions, "process", "gateway", "", "")
@@ -34,9 +34,9 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nothing is stored on {{ $labels.instance }}"
-          description: "Too few nodes of its cluster are there, or the disk of the one that serves is full. `wkctl nodes` says which."
+          description: "Its cluster has no majority, or the disk of the serving node is full. `wkctl nodes` says which."
 
-      # Told by the node that serves. One that does not answer Prometheus either is told by WuKongIMNodeDown.
+      # Reported by the serving node. A node that does not answer Prometheus either is reported by WuKongIMNodeDown.
       - alert: WuKongIMNodeInTrouble
         expr: |
           (wk_cluster_troubles{job="wukongim", kind!="away"} > 0 or (wk_cluster_troubles{job="wukongim", kind="away"} > 0 unless on (job) up{job="wukongim"} == 0))
@@ -44,7 +44,7 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A node of the cluster of {{ $labels.instance }} is in trouble: {{ $labels.kind }}"
+          summary: "A node of the cluster of {{ $labels.instance }} has a problem: {{ $labels.kind }}"
           description: "`wkctl nodes` names it, and says what is wrong."
 
       - alert: WuKongIMRestartsInARow
@@ -59,7 +59,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} does not store messages in time"
-          description: "Senders were told after 5 s to send again."
+          description: "After 5 s, senders were asked to retry."
 
       - alert: WuKongIMMessagesWait
         expr: histogram_quantile(0.99, sum by (job, instance, id, le) (rate(wk_gateway_sendack_seconds_bucket{job="wukongim"}[5m]))) > 1
@@ -75,7 +75,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanize1024 }}B are free on {{ $labels.instance }}"
-          description: "Below storage.diskReserve (1 GB) messages are refused. How to make room: docs/space.md."
+          description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/space.md."
 
       - alert: WuKongIMDiskFullSoon
         expr: predict_linear(wk_cluster_disk_free_bytes{job="wukongim"}[6h], 3 * 86400) < 0
@@ -83,7 +83,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full within 3 days"
-          description: "It goes on to shrink as it did in the last 6 hours."
+          description: "If its free space keeps shrinking as it did in the last 6 hours."
 
       - alert: WuKongIMBackendAway
         expr: wk_api_webhook_lag_seconds{job="wukongim"} > 60
@@ -97,7 +97,7 @@ groups:
         expr: wk_api_webhook_dead{job="wukongim"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "The webhook {{ $labels.endpoint }} never took {{ $value }} events"
+          summary: "The webhook {{ $labels.endpoint }} never accepted {{ $value }} events"
           description: "`wkctl webhook dead {{ $labels.endpoint }}` shows them, `retry-dead` sends them again."
 
       - alert: WuKongIMHookAway
@@ -105,8 +105,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "A backend of {{ $labels.instance }} does not answer questions"
-          description: "It is that of hooks.beforeSend or datasource: messages go on without it, or are refused, as configured."
+          summary: "A backend of {{ $labels.instance }} does not respond"
+          description: "It is the backend of hooks.beforeSend or datasource: messages pass without it, or are refused, as configured."
 
       - alert: WuKongIMFilesRunOut
         expr: process_open_fds{job="wukongim"} / process_max_fds{job="wukongim"} > 0.85
@@ -114,14 +114,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} has {{ $value | humanizePercentage }} of its open files"
-          description: "Beyond that it takes no connections: raise LimitNOFILE."
+          description: "Beyond that it accepts no connections: raise LimitNOFILE."
 
       - alert: WuKongIMNobodyIsTold
         expr: increase(wk_api_alert_failures_total{job="wukongim"}[15m]) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "A receiver of alerts of {{ $labels.instance }} takes none"
+          summary: "A receiver of alerts of {{ $labels.instance }} accepts none"
           description: "`wkctl alerts` says why."
 
       # These stay 0. A restart of the process sets them back.
@@ -132,11 +132,11 @@ groups:
           ) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} met data that it cannot read"
+          summary: "{{ $labels.daemon }}@{{ $labels.slot }} of {{ $labels.instance }} found data that it cannot read"
           description: "A bug of the server, or a damaged disk. `wkctl logs {{ $labels.daemon }}` has the cause."
 
-      # Leave it out where something else makes the backups. Only the node that made a backup knows when: of several nodes one is enough, and the one that
-      # serves tells that there is none.
+      # Leave it out where something else makes the backups. Only the node that made a backup knows when: of several nodes one is enough, and the serving
+      # node reports that there is none.
       - alert: WuKongIMBackupOld
         expr: |
           time() - wk_cluster_backup_seconds{job="wukongim"} > 2 * 86400

@@ -22,7 +22,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001"}
             exp_annotations:
               summary: im:5300 does not answer
-              description: "The node, its machine or only its api is away. Clients may be connected all the same: `wkctl status` on the machine says more."
+              description: "The node, its machine or only its api is down. Clients may still be connected: `wkctl status` on the machine says more."
       # What is not known is not told.
       - {eval_time: 4m, alertname: WuKongIMProcessAway}
       - {eval_time: 5m, alertname: WuKongIMNodeDown}
@@ -80,7 +80,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001", daemon: gateway, slot: "0"}
             exp_annotations:
               summary: im:5300 does not store messages in time
-              description: Senders were told after 5 s to send again.
+              description: After 5 s, senders were asked to retry.
       - {eval_time: 10m, alertname: WuKongIMMessagesLate}
       - {eval_time: 5m, alertname: WuKongIMMessagesWait}
       - eval_time: 8m
@@ -104,7 +104,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001", daemon: cluster, slot: "0"}
             exp_annotations:
               summary: 3GiB are free on im:5300
-              description: "Below storage.diskReserve (1 GB) messages are refused. How to make room: docs/space.md."
+              description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/space.md."
       - {eval_time: 4m, alertname: WuKongIMDiskNearlyFull}
 
   - name: a disk shrinks by 3 GB an hour until room is made
@@ -119,7 +119,7 @@ tests:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: cluster, slot: "0"}
             exp_annotations:
               summary: The disk of im:5300 is full within 3 days
-              description: It goes on to shrink as it did in the last 6 hours.
+              description: If its free space keeps shrinking as it did in the last 6 hours.
       - {eval_time: 150m, alertname: WuKongIMDiskFullSoon}
 
   - name: a webhook is away, and one refuses an event until it is sent again
@@ -145,7 +145,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: api, slot: "0", endpoint: crm}
             exp_annotations:
-              summary: The webhook crm never took 2 events
+              summary: The webhook crm never accepted 2 events
               description: "`wkctl webhook dead crm` shows them, `retry-dead` sends them again."
       - {eval_time: 5m, alertname: WuKongIMBackendRefuses}
       - {eval_time: 1m, alertname: WuKongIMHookAway}
@@ -154,8 +154,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: api, slot: "0"}
             exp_annotations:
-              summary: A backend of im:5300 does not answer questions
-              description: "It is that of hooks.beforeSend or datasource: messages go on without it, or are refused, as configured."
+              summary: A backend of im:5300 does not respond
+              description: "It is the backend of hooks.beforeSend or datasource: messages pass without it, or are refused, as configured."
       - {eval_time: 4m, alertname: WuKongIMHookAway}
 
   - name: open files run out, data cannot be read, nobody is told
@@ -174,7 +174,7 @@ tests:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: gateway, slot: "0"}
             exp_annotations:
               summary: gateway@0 of im:5300 has 90% of its open files
-              description: "Beyond that it takes no connections: raise LimitNOFILE."
+              description: "Beyond that it accepts no connections: raise LimitNOFILE."
       - {eval_time: 4m, alertname: WuKongIMFilesRunOut}
       - {eval_time: 0m, alertname: WuKongIMBug}
       - eval_time: 1m
@@ -182,7 +182,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: worker.user, slot: "0"}
             exp_annotations:
-              summary: worker.user@0 of im:5300 met data that it cannot read
+              summary: worker.user@0 of im:5300 found data that it cannot read
               description: A bug of the server, or a damaged disk. `wkctl logs worker.user` has the cause.
       - {eval_time: 4m, alertname: WuKongIMBug}
       - {eval_time: 5m, alertname: WuKongIMNobodyIsTold}
@@ -191,7 +191,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: api, slot: "0"}
             exp_annotations:
-              summary: A receiver of alerts of im:5300 takes none
+              summary: A receiver of alerts of im:5300 accepts none
               description: "`wkctl alerts` says why."
       - {eval_time: 40m, alertname: WuKongIMNobodyIsTold}
 
@@ -286,7 +286,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: wukongim, instance: "a:5300", id: "1001", daemon: cluster, slot: "0", kind: lacks}
             exp_annotations:
-              summary: "A node of the cluster of a:5300 is in trouble: lacks"
+              summary: "A node of the cluster of a:5300 has a problem: lacks"
               description: "`wkctl nodes` names it, and says what is wrong."
       - eval_time: 4m
         alertname: WuKongIMNothingStored
@@ -294,7 +294,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "c:5300", id: "1003", daemon: cluster, slot: "0"}
             exp_annotations:
               summary: Nothing is stored on c:5300
-              description: "Too few nodes of its cluster are there, or the disk of the one that serves is full. `wkctl nodes` says which."
+              description: "Its cluster has no majority, or the disk of the serving node is full. `wkctl nodes` says which."
       - {eval_time: 6m, alertname: WuKongIMNodeInTrouble}
       - {eval_time: 6m, alertname: WuKongIMNothingStored}
 
@@ -312,6 +312,6 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: wukongim, instance: "a:5300", id: "1001", daemon: cluster, slot: "0", kind: away}
             exp_annotations:
-              summary: "A node of the cluster of a:5300 is in trouble: away"
+              summary: "A node of the cluster of a:5300 has a problem: away"
               description: "`wkctl nodes` names it, and says what is wrong."
       - {eval_time: 10m, alertname: WuKongIMNodeInTrouble}

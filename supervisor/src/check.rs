@@ -169,7 +169,7 @@ fn check_folder(run_as: &RunAs, label: &'static str, path: &Path) -> Finding {
         return passed("folder", format!("{label} {display_path} (systemd makes {})", dir.display()));
     }
     let Ok(meta) = fs::metadata(existing) else {
-        return error("folder", format!("{label} {display_path} cannot be looked at"), "check its parents");
+        return error("folder", format!("{label} {display_path} cannot be inspected"), "check its parents");
     };
     // systemd changes the owner of the folders that it creates, even if they belong to another user now.
     let is_created_by_systemd = run_as.systemd_dirs().iter().any(|dir| dir == existing);
@@ -583,6 +583,6 @@ mod tests {
         );
         assert_eq!(expect_finding(&findings, "binary", "cluster").level, Level::Error);
         fs::write(&file, "addr: [").unwrap();
-        expect_finding(&run(&config_source, &env, &[]).0, "configuration", "were not looked at");
+        expect_finding(&run(&config_source, &env, &[]).0, "configuration", "were not checked");
     }
 }

@@ -287,7 +287,7 @@ impl Config {
         let cert_problem = CertProblem::check_files(&CertFiles { certificate, key }, wk_base::clock::unix_s())?;
         Some(format!(
             "{}{cert_problem}",
-            if cert_problem.is_serving { "" } else { "the certificate is refused, the one before is used on: " }
+            if cert_problem.is_serving { "" } else { "the certificate is refused, the previous one stays in use: " }
         ))
     }
 

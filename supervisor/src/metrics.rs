@@ -131,7 +131,7 @@ impl Default for Counters {
             ),
             stalls: registry.counter(
                 "wk_supervisor_stall_reports_total",
-                "Reports of a daemon that takes no messages from another.",
+                "Reports that a daemon accepts no messages from another.",
             ),
             adopted: registry
                 .counter("wk_supervisor_adopted_total", "Processes taken over from an earlier supervisor."),

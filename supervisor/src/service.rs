@@ -137,7 +137,7 @@ pub fn write_man(command: clap::Command, dir: &Path) -> Result<Exit, ServiceErro
 /// The supervisor could not start. No daemon was started.
 pub fn run(options: Options, env: &Env) -> Result<Exit, ServiceError> {
     crate::panic::abort_on_panic();
-    reexec::block_signals().map_err(io_error("hold signals back"))?;
+    reexec::block_signals().map_err(io_error("block signals"))?;
     sys::set_cloexec_on_all().map_err(io_error("close inherited descriptors on exec"))?;
     let mut passed_fds = PassedFds::from_env(env).map_err(io_error("descriptors passed by systemd"))?;
     let invocation = Invocation::current().map_err(io_error("find our own binary"))?;
@@ -200,7 +200,7 @@ fn prepare(
     let (node_dirs, sockets) = match handover {
         Some(handover) => {
             console.print_line(&format!(
-                "supervisor {} goes on with {} processes",
+                "supervisor {} continues with {} processes",
                 env!("CARGO_PKG_VERSION"),
                 handover.process_count()
             ));
@@ -288,7 +288,7 @@ fn serve(
         Ok(cgroups) => cgroups.describe(),
         Err(reason) => format!("process groups and orphans, no limits (cgroup: {reason})"),
     };
-    tracing::info!(containment, "how processes are held together");
+    tracing::info!(containment, "process containment");
     let parts = EngineParts {
         config: config.clone(),
         node_dirs,

@@ -72,7 +72,7 @@ pub struct NodeSpec {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
     /// Daemons require each other. Contains the whole cycle.
-    #[error("daemons require each other in a circle: {}", format_cycle(.0))]
+    #[error("daemons have a dependency cycle: {}", format_cycle(.0))]
     Cycle(Vec<Daemon>),
     /// A daemon requires one that is not part of the node.
     #[error("{0} requires {1}, which is not part of this node")]
@@ -253,7 +253,7 @@ mod tests {
         let mut spec = NodeSpec::standard(Duration::from_secs(60));
         spec.daemons.get_mut(&Daemon::Cluster).unwrap().requires.push(Daemon::Api);
         let error = spec.check().unwrap_err();
-        assert_eq!(error.to_string(), "daemons require each other in a circle: cluster → api → cluster");
+        assert_eq!(error.to_string(), "daemons have a dependency cycle: cluster → api → cluster");
     }
 
     #[test]

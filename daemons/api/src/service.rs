@@ -332,7 +332,7 @@ fn open_links(
     links.window = Window::new(context.config().links.batches, context.config().links.batch_items);
     let (on_done, on_poison) = (hook_responder.clone(), hook_responder.clone());
     let handle_poison = move |item: wk_link::sender::PoisonedItem| {
-        tracing::error!(slot = item.slot, kind = ?item.kind, bytes = item.body.len(), "message was given up");
+        tracing::error!(slot = item.slot, kind = ?item.kind, bytes = item.body.len(), "a message was dropped");
         on_poison.on_done(&[item.token]);
     };
     let quarantine = Quarantine::new(&context.config().data_path(), context.instance());
@@ -504,7 +504,7 @@ async fn prepare_webhooks(
     loop {
         match webhook::prepare(&shared, endpoints).await {
             Ok(webhooks) => return webhooks,
-            Err(err) => tracing::warn!(%err, "webhook cursors are out of reach"),
+            Err(err) => tracing::warn!(%err, "cannot prepare the webhook cursors"),
         }
         tokio::time::sleep(backoff.next_delay()).await;
     }

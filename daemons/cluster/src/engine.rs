@@ -468,7 +468,7 @@ fn open_databases(config: &Config, cluster_id: Option<&str>) -> Result<OpenedSto
         None => Identity::load_or_create(&config.folder, config.node, has_state || has_log)?,
     };
     if !options.accepted_loss.is_empty() {
-        tracing::warn!(value = options.accepted_loss, "storage.acceptLogLoss is set: take it out after this start");
+        tracing::warn!(value = options.accepted_loss, "storage.acceptLogLoss is set: remove it after this start");
     }
     let mut log_lost = false;
     if has_state && !has_log && !RaftDb::is_loss_accepted(&config.raft_folder, &options) {
@@ -528,7 +528,7 @@ fn accept_loss_if_replicated(db: &DataDb, node: NodeId, error: wk_store::OpenErr
     match error {
         wk_store::OpenError::LogLoss { folder, what, accept_token } if has_other_voters => {
             tracing::error!(folder = %folder.display(), what, "a part of the raft log is lost: this node fetches it \
-                from the others, and does not count as a copy until then");
+                from the others, and does not count as a replica until then");
             Ok(accept_token)
         }
         error => Err(OpenError::Store(error)),
@@ -550,7 +550,7 @@ async fn open_node_group(
     // The leader adds a new node and sends it the state.
     while timeout(WAIT_REPORT_INTERVAL, parts.cluster_state.wait_for_member(config.node)).await.is_err() {
         on_waiting(
-            "waits for a copy of the data from the serving node: run `wkctl nodes` on that node to see why it is \
+            "waits for a snapshot of the data from the serving node: run `wkctl nodes` on that node to see why it is \
              delayed"
                 .to_owned(),
         );

@@ -56,7 +56,7 @@ impl Maintenance {
             self.update_write_gate(&mut syncs);
             self.abort_if_group_failed();
             if let Err(err) = self.dispatcher.shards.refresh_content_epoch() {
-                tracing::warn!(%err, "restores cannot be read");
+                tracing::warn!(%err, "cannot read the record of restores");
             }
             last_stats = self.update_metrics(&last_stats);
         }
@@ -91,7 +91,7 @@ impl Maintenance {
         if self.gate.set_refusal(refusal) {
             match detail {
                 Some(reason) => tracing::error!(%reason, "writes are refused"),
-                None => tracing::info!("writes are taken again"),
+                None => tracing::info!("writes are accepted again"),
             }
         }
     }
@@ -109,7 +109,7 @@ impl Maintenance {
                     free = disk_space.free_bytes,
                     "disk space is low: events that wait for backends are dropped, the oldest first"
                 ),
-                false => tracing::info!("the disk has room again"),
+                false => tracing::info!("the disk has enough free space again"),
             }
         }
         let is_full = disk_space.is_full(self.disk_reserve_bytes, self.gate.is_disk_full());

@@ -171,11 +171,11 @@ impl ClusterMetrics {
         Self {
             spare_nodes: registry.gauge(
                 "wk_cluster_spare_nodes",
-                "Nodes that may fail while messages go on; -1: nothing is stored now.",
+                "Nodes that can fail without stopping writes; -1: nothing is stored now.",
             ),
             problems: registry.gauge_vec(
                 "wk_cluster_troubles",
-                "What is wrong with nodes of the cluster, by kind.",
+                "Problems of the nodes of the cluster, by kind.",
                 "kind",
                 &PROBLEM_LABELS,
             ),
@@ -303,7 +303,7 @@ impl Metrics {
             messages_stored: registry.counter("wk_cluster_messages_stored_total", "Messages that were stored."),
             duplicates: registry.counter(
                 "wk_cluster_messages_duplicate_total",
-                "Messages that were not stored again, because they were known.",
+                "Messages that were not stored again, because they were duplicates.",
             ),
             entry_messages: registry.histogram(
                 "wk_cluster_entry_messages",
@@ -319,7 +319,7 @@ impl Metrics {
             ),
             requests_in_flight: registry.gauge_vec(
                 "wk_cluster_requests_open",
-                "Requests that are not answered yet.",
+                "Requests in flight.",
                 "kind",
                 &IN_FLIGHT_KINDS,
             ),
@@ -351,12 +351,12 @@ impl Metrics {
                 ),
                 clock_suspect: registry.gauge(
                     "wk_cluster_retention_clock_doubtful",
-                    "1 while limits remove nothing, because the clock may be wrong.",
+                    "1 while retention is paused, because the clock may be wrong.",
                 ),
             },
             last_backup_time: registry.gauge(
                 "wk_cluster_backup_seconds",
-                "Time of the last whole backup since 1970; 0: there is none. Unit: s.",
+                "Time of the last completed backup since 1970; 0: there is none. Unit: s.",
             ),
             store: Self::store(registry),
             cluster: ClusterMetrics::new(registry),

@@ -101,9 +101,11 @@ async fn discard_diverged_replicas(groups: Groups) -> String {
     sleep(DIVERGENCE_RESET_DELAY).await;
     match groups.abandon_diverged(unix_ms()).await {
         Ok(()) => {
-            "this node has data that the others have lost: it begins anew, and takes whole copies of theirs".to_owned()
+            "this node has data that the others have lost: it restarts, and replaces its replicas with snapshots of \
+             theirs"
+                .to_owned()
         }
-        Err(err) => format!("this node has data that the others have lost, and cannot note it: {err}"),
+        Err(err) => format!("this node has data that the others have lost, and cannot record that: {err}"),
     }
 }
 
@@ -160,7 +162,7 @@ async fn serve(
     context.tasks().spawn(report_loop(context.clone(), engine.nodes().clone(), refusal, metrics.cluster.clone()));
     let serve_link = async { context.serve_link(routes, on_shutdown).await.or_exit(Exit::Failed) };
     tokio::try_join!(serve_link, serve_table)?;
-    tracing::info!("neighbours are gone, closing the node");
+    tracing::info!("the local daemons have disconnected, closing the node");
     // The final flush of acknowledged data is not subject to the drain timeout, because the disk may be slow.
     context.set_flushing();
     match Arc::try_unwrap(engine) {

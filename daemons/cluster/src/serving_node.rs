@@ -85,7 +85,7 @@ pub async fn announce_stop(context: &Context, failover: &Failover, node_is_stopp
     {
         lease.expires_at_ms = lease.expires_at_ms.max(monotonic_ms_after(RESTART_GRACE));
         if let Err(err) = ServingLease::write(Some(&lease), context.runtime_dir()) {
-            tracing::warn!(%err, "clients may be disconnected while the cluster daemon is away");
+            tracing::warn!(%err, "clients may be disconnected while the cluster daemon is down");
         }
     }
     failover.announce_stop().await;

@@ -301,7 +301,7 @@ impl State {
                 Ok(()) => self.saved_epoch = epoch,
                 // The epoch must be durable before it is published. Watchers keep the old table until this succeeds.
                 Err(err) => {
-                    tracing::error!(%err, epoch, "epoch not saved, node table held back");
+                    tracing::error!(%err, epoch, "cannot save the epoch: the node table is not published");
                     return;
                 }
             }

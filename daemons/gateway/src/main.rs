@@ -11,7 +11,7 @@ use wk_gateway::service;
 struct Cli {
     #[command(flatten)]
     args: wk_lifecycle::Args,
-    /// Checks whether this program could take over the clients of a running gateway, and exits. The running gateway
+    /// Checks whether this program could serve the clients of a running gateway, and exits. The running gateway
     /// calls it before a reexec, with the configuration on standard input.
     #[arg(long, hide = true)]
     takes_over: bool,

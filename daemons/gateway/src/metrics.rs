@@ -65,7 +65,7 @@ macro_rules! metrics {
                     ),
                     reexec_seconds: registry.histogram_vec(
                         "wk_gateway_reexec_seconds",
-                        "Time that clients waited for each step of the handover that started this program. Unit: s.",
+                        "Time that clients waited for each step of the reexec that started this program. Unit: s.",
                         LATENCY_BUCKETS_S,
                         ("step", &REEXEC_STEPS),
                     ),
@@ -100,11 +100,11 @@ metrics! {
         late_sendacks = "wk_gateway_answers_late_total",
             "SENDACKs that came after the gateway had answered, or twice: dropped.";
         output_orphans = "wk_gateway_output_orphans_total",
-            "Answers and messages of workers for connections that are gone: dropped.";
+            "Responses and messages of workers for connections that are gone: dropped.";
         poisoned = "wk_gateway_items_poisoned_total",
             "Items that crashed two workers: refused and written to quarantine.";
         item_errors = "wk_gateway_item_errors_total",
-            "Answers and messages of workers that could not be read: dropped.";
+            "Responses and messages of workers that could not be read: dropped.";
         id_renewals = "wk_gateway_id_blocks_total", "Renewals of the lease for message ids.";
         id_renewal_errors = "wk_gateway_id_errors_total", "Renewals that failed and were repeated.";
     }
@@ -122,15 +122,15 @@ metrics! {
         connect = "app_conn_packet_count_total", "app_conn_packet_bytes_total",
             "CONNECTs, which are logins of clients, and their bytes.";
         connack = "app_connack_packet_count_total", "app_connack_packet_bytes_total",
-            "CONNACKs, the answers to logins, and their bytes.";
+            "CONNACKs, the responses to logins, and their bytes.";
         send = "wk_gateway_send_packets_total", "wk_gateway_send_bytes_total",
-            "SENDs given to workers, and their bytes.";
+            "SENDs passed to workers, and their bytes.";
         sendack = "app_sendack_packet_count_total", "app_sendack_packet_bytes_total",
-            "SENDACKs, the answers to messages, and their bytes.";
+            "SENDACKs, the responses to messages, and their bytes.";
         recv = "wk_gateway_recv_packets_total", "wk_gateway_recv_bytes_total",
-            "RECVs taken from push workers, and their bytes.";
+            "RECVs received from push workers, and their bytes.";
         recvack = "wk_gateway_recvack_packets_total", "wk_gateway_recvack_bytes_total",
-            "RECVACKs given to push workers, and their bytes.";
+            "RECVACKs passed to push workers, and their bytes.";
         ping = "app_ping_count_total", "app_ping_bytes_total", "PINGs of clients, and their bytes.";
         pong = "app_pong_count_total", "app_pong_bytes_total", "PONGs sent to clients, and their bytes.";
     }

@@ -81,7 +81,7 @@ impl Resender for DeadLetterResender<'_> {
     async fn send(&self, dead_letter: &cluster::DeadLetter) -> Result<ResendOutcome, CallError> {
         let Some(What::Message(position)) = &dead_letter.what else {
             return Ok(ResendOutcome::Refused(
-                "these messages were passed over together: `wkctl plugin replay` sends what is still kept".into(),
+                "these messages were skipped together: `wkctl plugin replay` sends what is still kept".into(),
             ));
         };
         let request =
@@ -158,7 +158,7 @@ impl Webhooks for BacklogService {
     async fn replay(&self, request: Request<pb::ReplayRequest>) -> Result<Response<pb::ReplayReply>, Status> {
         let pb::ReplayRequest { name, from_ms } = request.into_inner();
         let from_ms = self.find_subscription(&name)?.start_replay(from_ms).await.map_err(to_status)?;
-        tracing::info!(plugin = name, from_ms, "messages are sent to the plugin once more");
+        tracing::info!(plugin = name, from_ms, "replaying messages to the plugin");
         Ok(Response::new(pb::ReplayReply { from_ms }))
     }
 }

@@ -198,11 +198,11 @@ impl ConnReader {
             Ok(Envelope::Request { id, path, body }) => self.handle_request(id, path, body),
             Ok(Envelope::Response { id, status, body, .. }) => {
                 if !self.conn.complete_call(id, status, body) {
-                    tracing::debug!(no = self.plugin_no, id, "an answer that nobody waits for");
+                    tracing::debug!(plugin_no = self.plugin_no, id, "ignored a response without a pending request");
                 }
             }
             Ok(Envelope::Connack { .. } | Envelope::Message { .. }) => {
-                tracing::debug!(no = self.plugin_no, "ignored a frame type that only the host sends");
+                tracing::debug!(plugin_no = self.plugin_no, "ignored a frame type that only the host sends");
             }
             Err(err) => self.log_malformed(&err),
         }
@@ -210,7 +210,7 @@ impl ConnReader {
 
     fn log_malformed(&self, err: &DecodeError) {
         if let Some(suppressed) = MALFORMED_LOG.check() {
-            tracing::warn!(no = self.plugin_no, %err, suppressed, "frame of a plugin dropped");
+            tracing::warn!(plugin_no = self.plugin_no, %err, suppressed, "frame of a plugin dropped");
         }
     }
 
@@ -227,7 +227,7 @@ impl ConnReader {
             });
             match &result {
                 Ok(_) => self.registered = true,
-                Err(error) => tracing::warn!(plugin_no, why = error.message, "plugin refused"),
+                Err(error) => tracing::warn!(plugin_no, reason = error.message, "plugin refused"),
             }
             return respond(&self.conn, id, result);
         }
@@ -270,6 +270,6 @@ fn respond(conn: &Conn, id: u64, result: Result<Bytes, RequestError>) {
 /// connection.
 fn send_or_log(conn: &Conn, envelope: &Envelope) {
     if let Err(err) = conn.send(envelope) {
-        tracing::debug!(%err, "an answer to a plugin is lost");
+        tracing::debug!(%err, "a response to a plugin was lost");
     }
 }

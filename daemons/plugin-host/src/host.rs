@@ -315,7 +315,7 @@ impl Host {
         };
         let result = conn.call("/plugin/config_update", to_json(&to_push), Instant::now() + CONFIGURE_TIMEOUT).await;
         if let Err(err) = &result {
-            tracing::warn!(plugin_no, %err, "plugin does not take its new configuration");
+            tracing::warn!(plugin_no, %err, "plugin does not accept its new configuration");
         }
         Ok(result.is_ok())
     }
@@ -397,7 +397,11 @@ impl Host {
 fn initial_config(record: &PluginRecord) -> Option<Settings> {
     let (values, mismatches) = settings::coerce_to_template(record.config.as_ref()?, &record.template);
     for mismatch in mismatches {
-        tracing::warn!(no = record.no, field = mismatch.field, "a value no longer fits the plugin's configuration");
+        tracing::warn!(
+            plugin_no = record.no,
+            field = mismatch.field,
+            "a value no longer fits the plugin's configuration"
+        );
     }
     (!values.is_empty()).then_some(values)
 }

@@ -94,7 +94,7 @@ async fn run_plugins(host: &Host, request: &HookRequest<'_>) -> Decision {
     let callees = match host.registry().send_hook_plugins(&config.required, now) {
         Ok(callees) => callees,
         Err(unavailable) => {
-            tracing::debug!(no = unavailable, "a message was refused: a required plugin is away");
+            tracing::debug!(plugin_no = unavailable, "a message was refused: a required plugin is unavailable");
             trace_refusal(request, unavailable);
             return Decision::Refused(Reason::SYSTEM_ERROR);
         }

@@ -321,7 +321,7 @@ async fn cluster_grows_to_five_and_shrinks_to_three() -> anyhow::Result<()> {
     let live_id = if is_serving(&fifth, 1005) { "1002" } else { "1005" };
     let refused = successor.wkctl(&["nodes", "remove", live_id]).await?;
     let output = String::from_utf8_lossy(&refused.stderr).into_owned();
-    ensure!(!refused.status.success() && output.contains("take it out first with `wkctl nodes remove 100"), "{output}");
+    ensure!(!refused.status.success() && output.contains("remove it first with `wkctl nodes remove 100"), "{output}");
     for lost in ["1001", "1004"] {
         successor.wkctl_ok(&["nodes", "remove", lost]).await?;
     }

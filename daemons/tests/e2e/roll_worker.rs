@@ -153,7 +153,7 @@ async fn roll_aborts_at_first_failed_worker_and_can_resume() -> anyhow::Result<(
             worker_generations(&node.status().await?)
         );
         // The error message contains the command that resumes the roll.
-        let command = stderr.split("to go on: wkctl ").nth(1).context("no command to go on")?;
+        let command = stderr.split("to continue: wkctl ").nth(1).context("no command to go on")?;
         let args: Vec<&str> = command.split_whitespace().chain(["--min-ready", "300ms"]).collect();
         let text = node.wkctl_ok(&args).await?;
         ensure!(text.contains("rolled 6"), "{text}");

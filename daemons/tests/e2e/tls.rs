@@ -66,7 +66,7 @@ async fn sdk_users_chat_across_certificate_renewal() -> anyhow::Result<()> {
     let output = node.wkctl_ok(&["reload"]).await?;
     assert!(
         output.contains("the certificate is read again")
-            && output.contains("is refused, the one before is used on: the key in"),
+            && output.contains("is refused, the previous one stays in use: the key in"),
         "{output}"
     );
     let status = node

@@ -139,7 +139,7 @@ async fn operator_skips_backlog_and_replays_it() -> anyhow::Result<()> {
             fixture.send(&format!("n{n}")).await?;
         }
         let skipped = fixture.node.wkctl_ok(&["webhook", "skip", "crm"]).await?;
-        anyhow::ensure!(skipped.starts_with("3 messages were passed over"), "{skipped}");
+        anyhow::ensure!(skipped.starts_with("3 messages were skipped"), "{skipped}");
         fixture.faulty.set_status(200);
         fixture.send("live").await?;
         anyhow::ensure!(fixture.wait_faulty_received(4).await? == [4]);

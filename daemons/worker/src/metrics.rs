@@ -53,7 +53,7 @@ impl UserMetrics {
             ),
             logins: registry.counter_vec(
                 "wk_worker_user_logins_total",
-                "Logins answered, by result.",
+                "Completed logins, by result.",
                 "result",
                 &["ok", "refused"],
             ),
@@ -133,7 +133,7 @@ impl ChannelMetrics {
         let results = ["received", "stored", "duplicate", "refused", "late"];
         Self {
             items: registry
-                .counter("wk_worker_channel_items_total", "Items received: messages, events of streams, answers."),
+                .counter("wk_worker_channel_items_total", "Items received: messages, events of streams, responses."),
             poisoned: registry.counter(
                 "wk_worker_channel_poisoned_total",
                 "Items refused because they crashed two processes. Must stay 0.",
@@ -159,11 +159,13 @@ impl ChannelMetrics {
                 "wk_worker_channel_replayed_total",
                 "Messages distributed from the log after a start or a move.",
             ),
-            hook_requests: registry
-                .counter("wk_worker_channel_questions_total", "Messages about which a hook or plugins were asked."),
+            hook_requests: registry.counter(
+                "wk_worker_channel_questions_total",
+                "Messages that were passed to a hook or to plugins for a check.",
+            ),
             hook_timeouts: registry.counter(
                 "wk_worker_channel_unanswered_questions_total",
-                "Messages about which api or plugin host did not answer in time.",
+                "Messages whose check by api or plugin host timed out.",
             ),
             malformed: registry.counter("wk_worker_channel_broken_total", "Items that could not be read. Must stay 0."),
             unsettled: registry.gauge(
@@ -259,8 +261,7 @@ impl PushMetrics {
             delivers: registry
                 .counter("wk_worker_push_delivers_total", "Messages received, each with up to 1,000 receivers."),
             resends: registry.counter("wk_worker_push_resends_total", "RECVs sent again because no RECVACK came."),
-            abandoned: registry
-                .counter("wk_worker_push_given_up_total", "RECVs given up because no RECVACK ever came."),
+            abandoned: registry.counter("wk_worker_push_given_up_total", "RECVs dropped because no RECVACK ever came."),
             unmatched_acks: registry.counter(
                 "wk_worker_push_misnamed_recvacks_total",
                 "RECVACKs that matched no unacknowledged message: the client changes ids, or acknowledges twice.",
@@ -288,8 +289,10 @@ impl PushMetrics {
                 "wk_worker_push_unsettled_items",
                 "Items that were received and whose outcome is not durable yet.",
             ),
-            waiting: registry
-                .gauge("wk_worker_push_waiting_delivers", "Messages that wait for sessions of a gateway, or for room."),
+            waiting: registry.gauge(
+                "wk_worker_push_waiting_delivers",
+                "Messages that wait for sessions of a gateway, or for capacity.",
+            ),
             connections: registry
                 .gauge("wk_worker_push_connections", "Connections of the users that this worker owns."),
             unacked: registry.gauge("wk_worker_push_unacked_frames", "RECVs that wait for a RECVACK."),

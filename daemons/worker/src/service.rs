@@ -461,7 +461,7 @@ pub async fn run(context: Context, pools: Vec<Pool>) -> Result<(), Failure> {
     // Cancel safe: the servers are dropped on purpose once the pools have drained.
     let outcome = tokio::select! {
         (served, ..) = select_all(servers) => match served {
-            Ok(()) => Err(Failure::new(Exit::Bug, "the socket for neighbours was closed")),
+            Ok(()) => Err(Failure::new(Exit::Bug, "the socket for local daemons was closed")),
             Err(err) => Err(Failure::new(Exit::Temporary, err)),
         },
         results = run_pools => match results.into_iter().find_map(Result::err) {

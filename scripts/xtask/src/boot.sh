@@ -368,7 +368,7 @@ step "supervisor: a backup by its unit"
 systemctl enable --now wukongim-backup.timer || fail "the timer is not enabled"
 systemctl start wukongim-backup || fail "no backup: $(journal -u wukongim-backup)"
 backup=$(ls /var/backups/wukongim/*.tar)
-exits 0 'is whole' wkctl restore --check "$backup"
+exits 0 'is intact' wkctl restore --check "$backup"
 exits 75 'systemctl stop wukongim' wkctl restore "$backup"
 
 step "supervisor: stop"
@@ -448,7 +448,7 @@ for pool in user channel push; do
   took=$((SECONDS - began))
   ! systemctl -q is-active wk-worker-$pool@1 || fail "the second $pool worker still runs"
   journal -u wk-worker-$pool@1 | grep -q ' leaving' || fail "the second $pool worker did not hand over its buckets"
-  ! journalctl --no-pager -u wk-worker-$pool@1 | grep 'nobody has taken the share over' || fail "no $pool worker took over the buckets"
+  ! journalctl --no-pager -u wk-worker-$pool@1 | grep 'the buckets were not moved in time' || fail "no $pool worker took over the buckets"
   [ $took -lt $((8 * slow)) ] || fail "it took $took s"
 done
 for verb in 'roll worker' 'why api' 'events' 'reload' 'reexec' 'analyze' 'top' 'metrics'; do

@@ -148,7 +148,7 @@ fn test_original_compose(build_image: &Image, run_options: &RunOptions) -> anyho
 }
 
 fn uses_epoll(container_node: &ContainerNode) -> anyhow::Result<bool> {
-    Ok(String::from_utf8_lossy(&container_node.exec(&["wkctl", "status"])?.stdout).contains("works by epoll"))
+    Ok(String::from_utf8_lossy(&container_node.exec(&["wkctl", "status"])?.stdout).contains("uses epoll"))
 }
 
 /// Checks that the two ports for clients and the port of the manager can be reached.

@@ -262,7 +262,7 @@ fn check_disk_space(path: &Path, total_bytes: u64) -> Result<(), Failure> {
     match DiskSpace::for_folder(folder) {
         Ok(disk_space) if disk_space.free_bytes < total_bytes => {
             let text = format!(
-                "the backup has {}, and the disk of {} has room for {}",
+                "the backup has {}, and the disk of {} has only {} free",
                 format_bytes(total_bytes),
                 folder.display(),
                 format_bytes(disk_space.free_bytes)

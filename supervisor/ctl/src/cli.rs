@@ -205,7 +205,7 @@ pub(crate) enum Command {
     },
     /// Explains why a daemon is not ready
     ///
-    /// Shows the root cause, the last exit, log lines and restart pauses.
+    /// Shows the root cause, the last exit, log lines and restart backoff.
     Why {
         /// Daemon or instance; default: one that keeps the node from being ready
         name: Option<String>,
@@ -319,7 +319,7 @@ pub(crate) enum Command {
     Import(ImportArgs),
     /// Shows, drains or removes the nodes of the cluster
     ///
-    /// Without a command, shows the nodes, how complete their copies are, and any problems.
+    /// Without a command, shows the nodes, whether their replicas are in sync, and any problems.
     Nodes {
         #[command(subcommand)]
         command: Option<NodesCommand>,
@@ -424,13 +424,13 @@ pub(crate) enum OpCommand {
 pub(crate) enum NodesCommand {
     /// Enables the features that all nodes support; the previous release cannot be used afterwards
     Upgrade,
-    /// Moves the work of a node to another one, for maintenance; the drained node keeps its copy of the data
+    /// Moves the work of a node to another one, for maintenance; the drained node keeps its replicas
     Drain {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]
         id: u16,
     },
-    /// Undoes `drain`, so that the node can take over if the serving node fails
+    /// Undoes `drain`, so that the node is available for failover again
     Resume {
         /// Node id
         #[arg(value_parser = clap::value_parser!(u16).range(1..=1023))]

@@ -104,7 +104,7 @@ fn print_progress(progress: Progress, output: Output) -> io::Result<()> {
     match output {
         Output::Json => writeln!(out, "{}", progress_json(progress)),
         Output::Table if out.is_terminal() => {
-            write!(out, "\r\x1b[2K{} channels looked at, {} parts left", progress.channels, progress.buckets_left)?;
+            write!(out, "\r\x1b[2K{} channels checked, {} parts left", progress.channels, progress.buckets_left)?;
             out.flush()
         }
         Output::Table | Output::Yaml | Output::Name => Ok(()),
@@ -118,7 +118,7 @@ fn print_result(progress: Progress, output: Output) -> Result<Exit, Failure> {
             let clear_line = if out.is_terminal() { "\r\x1b[2K" } else { "" };
             writeln!(
                 out,
-                "{clear_line}{} conversations were missing and are made; {} channels looked at",
+                "{clear_line}{} missing conversations were created; {} channels checked",
                 progress.rows, progress.channels
             )?;
         }

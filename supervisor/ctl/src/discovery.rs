@@ -52,7 +52,7 @@ pub(crate) fn node_dir(runtime_dir: Option<&Path>, node: Option<u16>, env: &Env)
             let dir = denied_dir.unwrap_or_default();
             let explanation = "only root and the user of the node may look there";
             let advice = "call wkctl as one of them, or name a group in supervisor.adminGroup, .operatorGroup or \
-                .viewerGroup and start the supervisor anew";
+                .viewerGroup and restart the supervisor";
             Err(Failure::new(Exit::Denied, format!("{}: permission denied; {explanation}: {advice}", dir.display())))
         }
         [] if !found.is_empty() => {

@@ -75,10 +75,9 @@ pub(crate) fn unresponsive_supervisor(dir: &Path, text: &str) -> Failure {
     let state =
         pid.and_then(|pid| Some(procfs::process::Process::new(i32::try_from(pid).ok()?).ok()?.stat().ok()?.state));
     let (pid_text, advice) = match (pid, state) {
-        (Some(pid), Some('T' | 't')) => (
-            format!(" (pid {pid})"),
-            format!("it is stopped (SIGSTOP, or a debugger); `kill -CONT {pid}` lets it go on"),
-        ),
+        (Some(pid), Some('T' | 't')) => {
+            (format!(" (pid {pid})"), format!("it is stopped (SIGSTOP, or a debugger); `kill -CONT {pid}` resumes it"))
+        }
         (Some(pid), _) => (
             format!(" (pid {pid})"),
             format!(

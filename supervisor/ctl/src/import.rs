@@ -50,9 +50,9 @@ pub(crate) async fn run(
     if args.stop {
         let state = await_response(api.stop(pb::StopImportRequest {})).await?;
         let text = if state.run == 0 {
-            "no import goes on; all channels are open for writing"
+            "no import is running; all channels are open for writing"
         } else {
-            "the import has ended; all channels are open for writing, and what was taken stays"
+            "the import has ended; all channels are open for writing, and the imported data is kept"
         };
         return json::print_success(output, text);
     }
@@ -73,7 +73,7 @@ pub(crate) async fn run(
     let state = tokio::select! {
         state = follow_progress(api, output, || dial(runtime_dir, node, env)) => state?,
         _ = interrupt.recv() => {
-            writeln!(io::stderr(), "\nthe import goes on: `wkctl import` follows it, `wkctl import --stop` ends it")?;
+            writeln!(io::stderr(), "\nthe import continues: `wkctl import` follows it, `wkctl import --stop` ends it")?;
             return Ok(Exit::TimedOut);
         }
     };
@@ -104,7 +104,7 @@ where
                     && printer.last_state.run != 0
                     && last_response_at.elapsed() <= UNRESPONSIVE_TIMEOUT => {}
             Ok(state) if state.run == 0 => {
-                let text = "no import goes on: wkctl import http://old-server:5001 begins one. If channels refuse \
+                let text = "no import is running: wkctl import http://old-server:5001 begins one. If channels refuse \
                     messages because of an import, as after a restore, wkctl import --stop opens them";
                 return Err(Failure::new(Exit::Usage, text));
             }

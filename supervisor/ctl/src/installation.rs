@@ -156,7 +156,9 @@ pub fn last_ran_as_units() -> bool {
 /// Records that the node runs under a supervisor from now on. `base`: folder that contains its runtime folder.
 pub fn clear_units_marker(base: &Path) {
     match fs::remove_file(base.join(UNITS_MARKER_FILE)) {
-        Err(err) if err.kind() != io::ErrorKind::NotFound => tracing::warn!(%err, "mark of the native set not removed"),
+        Err(err) if err.kind() != io::ErrorKind::NotFound => {
+            tracing::warn!(%err, "marker file of the systemd units not removed")
+        }
         _ => {}
     }
 }

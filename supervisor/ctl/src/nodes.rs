@@ -66,12 +66,15 @@ pub(crate) async fn run(
                 let serving_node = wait_for_failover(&mut client, (*id).into()).await?;
                 Ok(json::print_success(
                     output,
-                    &format!("node {serving_node} serves, node {id} keeps a copy until `wkctl nodes resume {id}`"),
+                    &format!(
+                        "node {serving_node} is the serving node; node {id} is drained until `wkctl nodes resume \
+                         {id}`, and keeps its replicas"
+                    ),
                 ))
             }
             Some(NodesCommand::Resume { id }) => {
                 client.drain(DrainRequest { node: (*id).into(), drained: false }).await?;
-                Ok(json::print_success(output, &format!("node {id} can take over again if the serving node fails")))
+                Ok(json::print_success(output, &format!("node {id} is available for failover again")))
             }
             Some(NodesCommand::Remove { id }) => {
                 client.remove(RemoveRequest { node: (*id).into() }).await?;
@@ -130,10 +133,10 @@ async fn wait_for_failover(client: &mut NodesClient<Channel>, id: u32) -> Result
 /// Text after a node was removed. `remaining`: number of remaining nodes, 0 if not known.
 fn removed_message(id: u16, remaining: usize) -> String {
     let text = format!(
-        "node {id} is taken out: stop it there. It may come back with an empty data folder and another cluster.nodeId"
+        "node {id} is removed: stop it there. It can rejoin with an empty data folder and another cluster.nodeId"
     );
     if remaining == 2 {
-        format!("{text}. Two nodes are left: when the one that serves dies, no other one takes over")
+        format!("{text}. Two nodes are left: there is no failover if the serving node fails")
     } else {
         text
     }
@@ -228,7 +231,7 @@ fn replica_status(node: &NodeState) -> String {
 fn render_table(reply: &NodesReply) -> String {
     if reply.left {
         return format!(
-            "Node {} was taken out: stop it, or let it come back with an empty data folder and another cluster.nodeId",
+            "Node {} was removed: stop it, or let it rejoin with an empty data folder and another cluster.nodeId",
             reply.node
         );
     }
@@ -260,8 +263,8 @@ fn render_table(reply: &NodesReply) -> String {
     }
     for node in reply.nodes.iter().filter(|node| !node.unlike.is_empty()) {
         text.push_str(&format!(
-            "\nnode {}: its settings differ from those of node {}, which serves, and would hold if it served: {}. \
-             Write the same in both files, then `wkctl reload --apply` where you changed it",
+            "\nnode {}: its settings differ from those of node {}, the serving node, and would apply after a failover: \
+             {}. Write the same in both files, then `wkctl reload --apply` where you changed it",
             node.id,
             reply.home,
             node.unlike.join(", ")
@@ -303,7 +306,7 @@ mod tests {
     #[test]
     fn removing_third_node_warns_about_failover() {
         assert!(
-            removed_message(3, 2).ends_with("no other one takes over")
+            removed_message(3, 2).ends_with("no failover if the serving node fails")
                 && !removed_message(4, 3).contains("left:")
                 && !removed_message(2, 0).contains("left:")
         );
@@ -345,8 +348,8 @@ mod tests {
             "never seen",
             "unknown",
             "node 2: is away: it does not answer\n",
-            "node 3: its settings differ from those of node 1, which serves, and would hold if it served: tokenAuthOn, \
-             webhook.httpAddr. Write",
+            "node 3: its settings differ from those of node 1, the serving node, and would apply after a failover: \
+             tokenAuthOn, webhook.httpAddr. Write",
             "\n\nMessages are stored, but no other node may fail now.",
             "wkctl nodes upgrade",
         ] {
@@ -361,7 +364,7 @@ mod tests {
             ..NodesReply::default()
         };
         assert!(render_table(&single_node).contains("alone"));
-        assert!(render_table(&NodesReply { left: true, ..single_node }).starts_with("Node 1 was taken out"));
+        assert!(render_table(&NodesReply { left: true, ..single_node }).starts_with("Node 1 was removed"));
         assert_eq!(text.matches("does not answer").count(), 1, "{text}");
         assert_eq!(nodes_json(&reply)["nodes"][1]["state"], "away");
         assert_eq!(nodes_json(&reply)["troubles"][0]["text"], "is away: it does not answer");

@@ -65,7 +65,7 @@ pub(crate) async fn run(
                 let timeout = humantime::format_duration(timeout);
                 let text = match op_id {
                     0 => format!("no answer after {timeout}; `wkctl op ls` tells whether it has begun"),
-                    op_id => format!("not done after {timeout}; it goes on: wkctl op wait {op_id}"),
+                    op_id => format!("not done after {timeout}; it continues: wkctl op wait {op_id}"),
                 };
                 Err(Failure::new(Exit::TimedOut, text))
             }

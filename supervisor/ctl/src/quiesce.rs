@@ -83,7 +83,7 @@ async fn send_quiesce(daemons: impl Iterator<Item = &(InstanceName, Channel)>, r
         let call =
             timeout(CALL_TIMEOUT, LifecycleClient::new(channel.clone()).quiesce(QuiesceRequest { deadline_ms })).await;
         if !matches!(call, Ok(Ok(_))) {
-            tracing::warn!(%name, "quiesce not taken");
+            tracing::warn!(%name, "quiesce not accepted");
         }
     });
     futures_util::future::join_all(calls).await;

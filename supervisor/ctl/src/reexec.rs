@@ -38,9 +38,9 @@ pub(crate) async fn run(dir: &Path, output: Output) -> Result<Exit, Failure> {
         Err(_) => {}
     }
     let after = tokio::time::timeout(REEXEC_TIMEOUT, wait_for_new_supervisor(dir, before.exec, &ready_before)).await;
-    let after = after.map_err(|_| Failure::new(Exit::Bug, "the supervisor does not answer after the exchange"))??;
+    let after = after.map_err(|_| Failure::new(Exit::Bug, "the supervisor does not answer after the reexec"))??;
     let value = serde_json::json!({ "code": 0, "pid": after.pid, "before": before.version, "version": after.version });
-    let text = format!("supervisor {} ({}) goes on as {}", after.pid, before.version, after.version);
+    let text = format!("supervisor {} ({}) continues as {}", after.pid, before.version, after.version);
     writeln!(io::stdout(), "{}", json::render_line(output, &value, &text, &after.pid.to_string()))?;
     Ok(Exit::Success)
 }

@@ -96,7 +96,7 @@ fn describe_backup(name: &str, manifest: &Manifest, output: Output) -> String {
     let base_note =
         since_ms.map_or_else(String::new, |ms| format!("; it needs the full backup of {}", format_time(ms)));
     let text = format!(
-        "{name} is whole: {}, all that node {node} had at {}, release {version}{base_note}",
+        "{name} is intact: {}, all that node {node} had at {}, release {version}{base_note}",
         format_bytes(size),
         format_time(*created_at_ms)
     );
@@ -117,7 +117,7 @@ fn ensure_intact(name: &str, result: &CheckResult) -> Result<(), Failure> {
     if result.damage.is_empty() {
         return Ok(());
     }
-    let mut text = format!("{name} is not whole:");
+    let mut text = format!("{name} is not intact:");
     result.damage.iter().take(DAMAGE_LISTED_MAX).for_each(|damage| text += &format!("\n  {damage}"));
     if let omitted @ 1.. = result.damage.len().saturating_sub(DAMAGE_LISTED_MAX) {
         text += &format!("\n  and {omitted} more");
@@ -148,7 +148,7 @@ fn check_preconditions(newest: &Manifest, paths: &TargetPaths, total_bytes: u64,
             let (needed, available) = (format_bytes(total_bytes), format_bytes(disk_space.free_bytes));
             Err(Failure::new(
                 Exit::Incomplete,
-                format!("the data take {needed}, and the disk of {} has room for {available}", paths.data.display()),
+                format!("the data take {needed}, and the disk of {} has only {available} free", paths.data.display()),
             ))
         }
         _ => Ok(()),

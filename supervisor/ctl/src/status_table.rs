@@ -247,7 +247,7 @@ pub(crate) fn reason(instance: &pb::InstanceStatus) -> String {
     parts.extend((instance.crash_loop && instance.state() != State::Backoff).then(|| "crash loop".to_owned()));
     parts.extend((instance.held && !instance.why.contains(HELD_REASON)).then(|| HELD_REASON.to_owned()));
     parts.extend(
-        (!instance.means_why.is_empty()).then(|| format!("works by {}: {}", instance.means, instance.means_why)),
+        (!instance.means_why.is_empty()).then(|| format!("uses {}: {}", instance.means, instance.means_why)),
     );
     parts.extend(is_gateway_full(instance).then(|| GATEWAY_FULL_MESSAGE.to_owned()));
     if !instance.pending_restart.is_empty() {
@@ -413,10 +413,10 @@ mod tests {
     #[test]
     fn fallback_mechanism_is_shown_with_reason() {
         let mut status = snapshot();
-        assert!(!render_tree(&status, layout(None), &CpuRates::new()).contains("works by"));
+        assert!(!render_tree(&status, layout(None), &CpuRates::new()).contains("uses this"));
         status.instances[0].means_why = "that is forbidden".into();
         let text = render_tree(&status, layout(None), &CpuRates::new());
-        assert!(text.contains("works by this: that is forbidden"), "{text}");
+        assert!(text.contains("uses this: that is forbidden"), "{text}");
     }
 
     #[test]

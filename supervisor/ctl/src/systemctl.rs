@@ -46,7 +46,7 @@ pub(crate) async fn run(args: &[&str], op_options: &OpOptions, logs_command: &st
     let timeout_failure = |_| {
         Failure::new(
             Exit::TimedOut,
-            format!("{command_line} is not done after {}; it goes on", humantime::format_duration(timeout)),
+            format!("{command_line} is not done after {}; it continues", humantime::format_duration(timeout)),
         )
     };
     let status = tokio::time::timeout(timeout, status)

@@ -82,7 +82,7 @@ pub(crate) async fn run(mut api: ApiClient, command: &WebhookCommand, output: Ou
             print_result(
                 output,
                 &serde_json::json!({ "forgotten": deleted }),
-                &format!("{deleted} dead letters of {webhook} are forgotten"),
+                &format!("{deleted} dead letters of {webhook} were deleted"),
                 true,
             )
         }

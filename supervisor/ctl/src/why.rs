@@ -91,9 +91,12 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
         None => push_line("last end      none yet".into()),
     }
     let crash_loop_note = if instance.crash_loop { "; crash loop" } else { "" };
-    push_line(format!("restarts      {}, the pause is at step {}{crash_loop_note}", instance.restarts, reply.crashes));
+    push_line(format!(
+        "restarts      {}, the backoff is at step {}{crash_loop_note}",
+        instance.restarts, reply.crashes
+    ));
     let delays: Vec<String> = reply.backoff_ms.iter().map(|ms| format_delay(*ms)).collect();
-    push_line(format!("next pauses   {} …{}", delays.join(", "), format_backoff_policy(reply)));
+    push_line(format!("next delays   {} …{}", delays.join(", "), format_backoff_policy(reply)));
     match reply.next_attempt_ms {
         Some(ms) => push_line(format!("next attempt  in {}", format_delay(ms))),
         None => push_line("next attempt  none is due".into()),
@@ -110,7 +113,7 @@ fn render_explanation(reply: &pb::WhyReply, paint: Paint) -> String {
 /// Jitter of the backoff, and when crashes are forgotten. Empty if the supervisor does not report them.
 fn format_backoff_policy(reply: &pb::WhyReply) -> String {
     let (Some(jitter), Some(reset)) = (reply.backoff_jitter, reply.backoff_reset_ms) else { return String::new() };
-    format!(" (±{} %, forgotten after {} of ready)", (jitter * 1000.0).round() / 10.0, format_delay(reset))
+    format!(" (±{} %, reset after {} of being ready)", (jitter * 1000.0).round() / 10.0, format_delay(reset))
 }
 
 fn format_delay(ms: u64) -> String {
@@ -188,7 +191,7 @@ mod tests {
         let expected_parts = [
             "api@0 waiting: waits for gateway@0\n└─ gateway@0 backoff: exit 1; next try in 3.0 s",
             "last end      exit 1; generation 2, after 400ms, 12s ago",
-            "next pauses   0.4 s, 0.8 s, 1.6 s … (±12.5 %, forgotten after 90 s of ready)",
+            "next delays   0.4 s, 0.8 s, 1.6 s … (±12.5 %, reset after 90 s of being ready)",
             "next attempt  in 3.1 s",
             "  | boom",
         ];

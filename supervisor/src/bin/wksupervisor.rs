@@ -182,7 +182,7 @@ fn generator_exit_code(result: Result<(), GenerateError>) -> ExitCode {
 fn report_reaped(ReapResult { terminated, cgroup_error }: &ReapResult) -> Exit {
     // Write errors are ignored: they mean that the stream is closed.
     if let Some(err) = cgroup_error {
-        writeln!(io::stderr(), "wksupervisor: controllers of the delegated group not taken back: {err}").ok();
+        writeln!(io::stderr(), "wksupervisor: controllers of the delegated group not released: {err}").ok();
     }
     if !terminated.is_empty() {
         writeln!(io::stdout(), "ended what the supervisor left: {}", terminated.join(", ")).ok();

@@ -46,7 +46,7 @@ pub(super) fn load_and_check(
                 if new_keys.is_empty() {
                     findings.push(warning(
                         "configuration",
-                        "binaries, folders and ports were not looked at",
+                        "binaries, folders and ports were not checked",
                         "correct it first, then check again",
                     ));
                     return (findings, None);

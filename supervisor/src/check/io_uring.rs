@@ -113,7 +113,7 @@ fn check_memlock(reactor: Reactor, rings: usize, kernel: KernelSupport, run_as: 
     let caller_limit = || rustix::process::getrlimit(rustix::process::Resource::Memlock).current.unwrap_or(u64::MAX);
     let limit = run_as.memlock_max(MEMLOCK_DEFAULT_BYTES).unwrap_or_else(caller_limit);
     let mib = |bytes: u64| format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20));
-    let text = format!("{rings} rings of the gateway lock {} of memory, twice that while it is replaced", mib(needed));
+    let text = format!("{rings} rings of the gateway lock {} of memory, twice that during a reexec", mib(needed));
     if limit >= needed * 2 {
         return Some(passed("limits", text));
     }

@@ -51,7 +51,7 @@ impl Engine {
         if let Some(unfinished_op) = unfinished_op {
             self.first_start = None;
             if let Err(refusal) = self.begin_op(unfinished_op.request()) {
-                tracing::error!(%refusal, "stop of a predecessor not finished");
+                tracing::error!(%refusal, "cannot finish the stop that the previous supervisor began");
             }
         } else if first_start_done {
             self.first_start = None;

@@ -80,7 +80,7 @@ impl Cgroups {
         let vacated = if *mode == CgroupMode::Auto { delegation::vacate(&base) } else { Ok(()) };
         if let Err(err) = &vacated {
             tracing::warn!(%err, group = %base.display(),
-                "we cannot leave the delegated group: its leaves get no limits");
+                "cannot leave the delegated control group: its child groups get no limits");
         }
         let (available, enabled_before) =
             (read_words(&base.join("cgroup.controllers")), read_words(&base.join("cgroup.subtree_control")));
@@ -103,7 +103,7 @@ impl Cgroups {
         let is_writable = rustix::fs::access(existing, rustix::fs::Access::WRITE_OK).is_ok()
             && existing.join("cgroup.procs").exists();
         if !is_writable {
-            return Err(format!("{} cannot be written by us", base.display()));
+            return Err(format!("{} is not writable by the supervisor", base.display()));
         }
         let controllers = read_words(&existing.join("cgroup.controllers"));
         Ok((base, controllers))
@@ -262,10 +262,7 @@ mod tests {
     fn probe_uses_controllers_of_existing_ancestor() {
         let dir = tempfile::tempdir().unwrap();
         let nested = dir.path().join("cgroup wukongim/a");
-        assert!(
-            Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap_err().contains("cannot be written"),
-            "no group"
-        );
+        assert!(Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap_err().contains("is not writable"), "no group");
         fs::write(dir.path().join("cgroup.procs"), "").unwrap();
         fs::write(dir.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
         let found = Cgroups::probe(&CgroupMode::Dir(nested.clone())).unwrap();

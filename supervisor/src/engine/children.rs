@@ -208,7 +208,7 @@ impl Children {
             return is_first_check.then_some(ProcessEvent::LeftoversKilled);
         }
         if leftovers > 0 {
-            tracing::error!(%name, leftovers, "left behind and not killable");
+            tracing::error!(%name, leftovers, "a leftover process cannot be killed");
         }
         self.by_name.remove(&name).map(|child| ProcessEvent::Exited(child.process.reap()))
     }

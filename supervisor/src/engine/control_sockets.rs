@@ -116,7 +116,7 @@ impl Acceptor {
                 tracing::warn!(path = %path.display(), "socket was removed, made again");
                 self.listener = listener;
                 if self.commands.try_send(Box::new(move |engine| engine.on_socket_recreated(kind, copy))).is_err() {
-                    tracing::warn!("engine is not told of the new socket");
+                    tracing::warn!("cannot notify the engine of the new socket");
                 }
             }
             Err(err) => tracing::error!(path = %path.display(), %err, "socket was removed and cannot be made again"),

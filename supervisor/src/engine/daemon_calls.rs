@@ -56,7 +56,7 @@ pub(crate) async fn reexec(
             ReexecReply { why: reason, restart: false } => ReexecOutcome::Failed(reason),
         },
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            ReexecOutcome::NeedsRestart("it does not support an exchange".into())
+            ReexecOutcome::NeedsRestart("it does not support reexec".into())
         }
         // The connection ends when the program is replaced, so the result comes with the next activation.
         Ok(Err(_)) => match timeout(REEXEC_TIMEOUT, activate_with_retry(channel)).await {
@@ -69,7 +69,7 @@ pub(crate) async fn reexec(
                     ReexecOutcome::Failed(format!("the old program keeps running: {text}"))
                 }
             }
-            Err(_) => ReexecOutcome::NeedsRestart("it does not answer after the exchange".into()),
+            Err(_) => ReexecOutcome::NeedsRestart("it does not answer after the reexec".into()),
         },
         Err(_) => ReexecOutcome::NeedsRestart("it does not answer".into()),
     };
@@ -82,7 +82,7 @@ async fn activate_with_retry(channel: Channel) -> ActivateReply {
     loop {
         match client.activate(ActivateRequest {}).await {
             Ok(reply) => return reply.into_inner(),
-            Err(status) => tracing::debug!(%status, "not there yet"),
+            Err(status) => tracing::debug!(%status, "activate failed, retrying"),
         }
         sleep(HEALTH_RETRY_DELAY).await;
     }
@@ -94,8 +94,8 @@ pub(crate) async fn admit(channel: Channel) {
     loop {
         match timeout(CALL_TIMEOUT, client.admit(AdmitRequest {})).await {
             Ok(Ok(_)) => return,
-            Ok(Err(status)) => tracing::debug!(%status, "admit not taken, repeated"),
-            Err(_) => tracing::debug!("admit not answered, repeated"),
+            Ok(Err(status)) => tracing::debug!(%status, "admit refused, retrying"),
+            Err(_) => tracing::debug!("admit timed out, retrying"),
         }
         sleep(HEALTH_RETRY_DELAY).await;
     }
@@ -105,7 +105,7 @@ pub(crate) async fn admit(channel: Channel) {
 /// little later.
 pub(crate) async fn reload_certificate(channel: Channel) {
     if !matches!(timeout(CALL_TIMEOUT, AdminClient::new(channel).reread(RereadRequest {})).await, Ok(Ok(_))) {
-        tracing::info!("a daemon does not read its certificate at once");
+        tracing::info!("a daemon did not reload its certificate on request");
     }
 }
 

@@ -45,13 +45,7 @@ impl ReexecState {
 impl Engine {
     /// Starts the reexec for an operator.
     pub(crate) fn reexec_as(&mut self, actor: &Actor, refusal_tx: oneshot::Sender<Refusal>) {
-        self.record_event(
-            Some(actor),
-            "command",
-            EventCause::Supervisor,
-            None,
-            "exchange of the supervisor's binary".into(),
-        );
+        self.record_event(Some(actor), "command", EventCause::Supervisor, None, "reexec of the supervisor".into());
         self.reexec(Some(refusal_tx));
     }
 
@@ -60,11 +54,11 @@ impl Engine {
         if self.pending_reexec.trial.is_some() {
             return send_refusal(
                 refusal_tx,
-                Refusal::new(Exit::Temporary, "an exchange of the supervisor is under way"),
+                Refusal::new(Exit::Temporary, "a reexec of the supervisor is in progress"),
             );
         }
         if self.table.is_busy() || self.first_start.is_some() {
-            return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an operation is under way, try later"));
+            return send_refusal(refusal_tx, Refusal::new(Exit::Temporary, "an operation is in progress, try later"));
         }
         match self.begin_trial() {
             Ok(trial) => {
@@ -80,7 +74,9 @@ impl Engine {
 
     /// Handles a cleaned runtime folder: writes the state file again, and keeps the new socket for the next supervisor.
     pub(crate) fn on_socket_recreated(&mut self, kind: SocketKind, socket: std::os::fd::OwnedFd) {
-        self.console.print_line("warning: the runtime folder was cleaned; socket and record are made again");
+        self.console.print_line(
+            "warning: the runtime folder was cleaned; the socket and the process registry were created again",
+        );
         match kind {
             SocketKind::Control => self.pending_reexec.context.control = socket,
             SocketKind::NodeTable => self.pending_reexec.context.node_table = socket,
@@ -106,9 +102,9 @@ impl Engine {
                 Refusal::new(Exit::Temporary, "an operation has begun meanwhile, try later")
             }
             Ok(()) => {
-                self.console.print_line("exchanging the supervisor");
+                self.console.print_line("starting the reexec of the supervisor");
                 let error = self.exec();
-                Refusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary goes on"))
+                Refusal::new(Exit::RolledBack, format!("exec failed: {error}; the old binary keeps running"))
             }
         };
         self.console.print_error(&refusal.message);
@@ -155,7 +151,7 @@ impl Engine {
 }
 
 fn send_refusal(refusal_tx: RefusalSender, refusal: Refusal) {
-    tracing::warn!(%refusal, "supervisor not exchanged");
+    tracing::warn!(%refusal, "reexec of the supervisor failed");
     if let Some(refusal_tx) = refusal_tx {
         // The error is ignored: it means that the caller has left.
         refusal_tx.send(refusal).ok();
@@ -169,14 +165,17 @@ async fn evaluate_trial(trial: Trial) -> Result<(), Refusal> {
         Ok(Ok((status, text))) if status.code() == Some(Exit::BadConfig.code().into()) => {
             return Err(Refusal::new(
                 Exit::BadConfig,
-                format!("{text}; correct it and try again; the old supervisor goes on"),
+                format!("{text}; correct it and try again; the old supervisor keeps running"),
             ));
         }
         Ok(Ok((status, text))) => format!("{status} {text}"),
         Ok(Err(err)) => err.to_string(),
         Err(_) => format!("no answer within {} s", REEXEC_TRIAL_TIMEOUT.as_secs()),
     };
-    Err(Refusal::new(Exit::RolledBack, format!("the new binary was tried and refused: {text}; the old one goes on")))
+    Err(Refusal::new(
+        Exit::RolledBack,
+        format!("the new binary was tried and refused: {text}; the old one keeps running"),
+    ))
 }
 
 /// Exit status of a trial, and its error text if it failed.

@@ -174,8 +174,8 @@ fn summary(changes: &[Change], stale: &[InstanceName]) -> String {
     let mut parts = Vec::new();
     match count(Effect::Live) {
         0 => {}
-        1 => parts.push("1 key holds at once".to_owned()),
-        n => parts.push(format!("{n} keys hold at once")),
+        1 => parts.push("1 key applies at once".to_owned()),
+        n => parts.push(format!("{n} keys apply at once")),
     }
     if !stale.is_empty() {
         parts.push(format!("pending restart: {}", daemon_names(stale).join(", ")));

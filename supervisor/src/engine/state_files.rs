@@ -87,7 +87,7 @@ impl StateFiles {
             Err(err) if self.failed_epoch != epoch => {
                 self.failed_epoch = epoch;
                 let text = error_chain(&err);
-                tracing::error!(epoch, text, "epoch not saved, node table held back");
+                tracing::error!(epoch, text, "cannot save the epoch: the node table is not published");
                 return Some(text);
             }
             Err(_) => {}
@@ -100,7 +100,7 @@ impl StateFiles {
         if let Err(err) =
             self.registry.remove().and_then(|()| crate::takeover::last_config::remove(self.node_dirs.dir()))
         {
-            tracing::warn!(%err, "record of the children not removed");
+            tracing::warn!(%err, "process registry not removed");
         }
     }
 
@@ -123,7 +123,7 @@ impl Engine {
         self.children.read_start_times();
         let instances = self.table.instances().map(|instance| (instance, self.children.start_time(instance.name)));
         if let Err(err) = self.state_files.registry.save(node, instances) {
-            tracing::error!(%err, "record of the children not saved");
+            tracing::error!(%err, "process registry not saved");
         }
     }
 
@@ -149,7 +149,7 @@ impl Engine {
     /// Saves the configuration, so that the next supervisor can use it if the file is invalid by then.
     pub(super) fn save_config(&self) {
         if let Err(err) = crate::takeover::last_config::save(&self.config) {
-            tracing::error!(%err, "configuration not kept for a successor");
+            tracing::error!(%err, "configuration not saved for a successor");
         }
     }
 }

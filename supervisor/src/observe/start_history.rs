@@ -34,7 +34,7 @@ impl StartHistory {
         let timings: Vec<_> =
             std::iter::once(start_timing).chain(self.timings.iter().cloned()).take(START_HISTORY_MAX).collect();
         if let Err(err) = save(&self.path, &timings) {
-            tracing::warn!(%err, "times of the start not kept");
+            tracing::warn!(%err, "start times not saved");
         }
         self.timings = timings.into();
     }

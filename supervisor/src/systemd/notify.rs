@@ -138,7 +138,7 @@ fn send_message(socket: &UnixDatagram, (text, fd): &Message) {
     if let Err(err) =
         sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], control, MsgFlags::MSG_NOSIGNAL, None)
     {
-        tracing::warn!(%err, text, "systemd not told");
+        tracing::warn!(%err, text, "cannot notify systemd");
     }
 }
 

@@ -167,7 +167,7 @@ impl ProcessTable {
     fn report_cancelled_move(&mut self, pool: Daemon, unacked: &[InstanceName]) {
         let unacked: Vec<String> = unacked.iter().map(ToString::to_string).collect();
         let text =
-            format!("buckets of {pool} do not move yet: {} did not get ready for it; tried again", unacked.join(", "));
+            format!("buckets of {pool} do not move yet: {} did not get ready for it; retrying", unacked.join(", "));
         let op_ids: Vec<u64> = self.ops.running().iter().filter(|o| o.locks().contains(&pool)).map(Op::id).collect();
         for op in op_ids {
             self.emit_op_text(op, None, text.clone());

@@ -111,7 +111,7 @@ impl fmt::Display for Exit {
             Self::Code(77) => f.write_str("exit 77 (permission denied)"),
             Self::Code(78) => f.write_str("exit 78 (configuration refused)"),
             _ if *self == Self::FAILOVER_RESTART => {
-                f.write_str("begins anew, because other nodes have gone on without it")
+                f.write_str("restarts, because the other nodes have continued without it")
             }
             Self::Code(code) => write!(f, "exit {code}"),
             Self::Signal { signal, core } => {

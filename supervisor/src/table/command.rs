@@ -214,7 +214,7 @@ impl ProcessTable {
     }
 
     fn enqueue(&mut self, request: Request, locks: BTreeSet<Daemon>, other: u64, kind: OpKind) -> Result<u64, Refusal> {
-        let text = format!("operation {other} ({}) is under way", kind.name());
+        let text = format!("operation {other} ({}) is in progress", kind.name());
         if request.params.no_wait {
             return Err(Refusal::new(Exit::Temporary, format!("{text}, try later")));
         }
@@ -247,16 +247,16 @@ impl ProcessTable {
             return Ok("it had not begun".into());
         }
         let Some(op) = self.ops.get(id).cloned() else {
-            return Err(Refusal::new(Exit::NotFound, format!("operation {id} is not under way")));
+            return Err(Refusal::new(Exit::NotFound, format!("operation {id} is not in progress")));
         };
         match op.phase {
             Phase::Start { .. } if op.request.params.no_rollback => {
                 self.close_op(id, Exit::Cancelled, message);
-                Ok("what was started is left as it is".into())
+                Ok("the processes that were started keep running".into())
             }
             Phase::Start { .. } => {
                 self.roll_back(&op, Exit::Cancelled, message);
-                Ok("what it started goes down again".into())
+                Ok("the processes that it started are stopped again".into())
             }
             Phase::Failing { rollback, .. } => {
                 self.report_failures(&op, rollback);
@@ -266,9 +266,9 @@ impl ProcessTable {
                 self.close_op(
                     id,
                     Exit::Cancelled,
-                    format!("{message}; what was begun is finished, the rest is left as it is"),
+                    format!("{message}; the current step is finished, the rest is left as it is"),
                 );
-                Ok("what was begun is finished, the rest is left as it is".into())
+                Ok("the current step is finished, the rest is left as it is".into())
             }
             Phase::Rollback => Err(Refusal::new(Exit::Usage, format!("operation {id} is being rolled back already"))),
             Phase::Quiesce { .. } | Phase::Drain { .. } => Err(Refusal::new(

@@ -84,7 +84,7 @@ impl ProcessTable {
         let running_ops: Vec<String> =
             self.ops.running().iter().map(|o| format!("{} ({})", o.id(), o.kind().name())).collect();
         if !running_ops.is_empty() {
-            plan.summary = format!("{}; under way now: operation {}", plan.summary, running_ops.join(", "));
+            plan.summary = format!("{}; in progress now: operation {}", plan.summary, running_ops.join(", "));
         }
         Ok(plan)
     }
@@ -210,7 +210,7 @@ impl ProcessTable {
         let mut plan = PlanReply { summary: format!("{daemon}: {current} → {slots}"), ..Default::default() };
         let at = Some(Duration::ZERO);
         let rebalance_step = |at, ready_names: &str| {
-            let move_text = "new work is held back, the old owners finish, the new ones go on";
+            let move_text = "new work is held back, the old owners finish, the new ones continue";
             let reason = format!("{ready_names} ready; three steps, each acknowledged by all processes");
             step(at, format!("deal the buckets of {daemon} to {slots} workers: {move_text}"), reason)
         };

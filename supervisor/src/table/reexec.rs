@@ -64,8 +64,8 @@ impl ProcessTable {
         };
         match () {
             () if request.is_stop_then_start() => Some("the gateway stops with others"),
-            () if request.params.now || request.params.fast => Some("--fast and --now do not wait for a handover"),
-            () if !capabilities.hands_over => Some("the program of the gateway cannot hand them over"),
+            () if request.params.now || request.params.fast => Some("--fast and --now do not wait for a reexec"),
+            () if !capabilities.hands_over => Some("the program of the gateway does not support reexec"),
             () if !capabilities.lasting.iter().all(is_unchanged) => {
                 Some("changed addresses and limits need a new process")
             }

@@ -152,7 +152,7 @@ impl ProcessTable {
         if should_insert {
             self.instances.insert(name, instance);
             if is_live && !is_reexec {
-                let text = if is_terminating { "outlived its supervisor, its end is waited for" } else { "adopted" };
+                let text = if is_terminating { "outlived its supervisor, waiting for it to end" } else { "adopted" };
                 self.log_instance(name, false, text.into());
             }
         }

@@ -95,7 +95,7 @@ impl ProcessTable {
             match self.verify_replacement(now, replacement, roll) {
                 Verdict::Failed(text) => return Err((replacement.name, text)),
                 Verdict::Verified if added => {
-                    let text = "proved, takes its share".into();
+                    let text = "proved, takes its buckets".into();
                     self.actions.push(Action::OpVerified { op: op.id, instance: replacement.name, text });
                 }
                 Verdict::Verified => {
@@ -131,7 +131,7 @@ impl ProcessTable {
             }
             roll.queue.pop_front();
             if let Some(reason) = self.skip_reason(next) {
-                self.emit_op_text(op.id, Some(next), format!("passed over: it {reason}"));
+                self.emit_op_text(op.id, Some(next), format!("skipped: it {reason}"));
                 roll.skipped.push(format!("{next} {reason}"));
                 continue;
             }
@@ -197,7 +197,7 @@ impl ProcessTable {
             // If an added slot failed, leave it out of the suggested command, because the slot is removed anyway.
             let retry_names = if self.is_surge_slot(roll, name) { list.clone() } else { format!("{name} {list}") };
             format!(
-                "left as they were: {list}; to go on: wkctl {} {retry_names}{}",
+                "left as they were: {list}; to continue: wkctl {} {retry_names}{}",
                 op.request.kind.name(),
                 surge_option(roll)
             )
@@ -257,7 +257,7 @@ fn summary_text(roll: &Roll, kind: OpKind) -> String {
         return format!("{verb} {count}{skipped}");
     }
     let remaining: Vec<String> = roll.queue.iter().map(ToString::to_string).collect();
-    format!("canary: rolled {count}{skipped}; to go on: wkctl roll {}{}", remaining.join(" "), surge_option(roll))
+    format!("canary: rolled {count}{skipped}; to continue: wkctl roll {}{}", remaining.join(" "), surge_option(roll))
 }
 
 /// The `--surge` option for the command that continues this roll.

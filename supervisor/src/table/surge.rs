@@ -97,7 +97,7 @@ impl ProcessTable {
                 let (state, command) =
                     if self.held.contains(&name) { ("held", "unhold") } else { ("stopped", "start") };
                 return refuse(format!(
-                    "{name} is {state}, so shares cannot move to added workers; `wkctl {command} {name}` first"
+                    "{name} is {state}, so buckets cannot move to added workers; `wkctl {command} {name}` first"
                 ));
             }
         }
@@ -143,7 +143,7 @@ impl ProcessTable {
                     op.id,
                     None,
                     format!(
-                        "{}: shares go back, then drained",
+                        "{}: buckets move back, then drained",
                         surge_slot_names(daemon, self.slots(daemon), roll.surge.count)
                     ),
                 );

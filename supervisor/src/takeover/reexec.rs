@@ -161,7 +161,7 @@ impl Handover {
             )));
         }
         RegistryState::parse(&handover.registry, &boot_id())
-            .ok_or_else(|| io::Error::other("the record cannot be read"))?;
+            .ok_or_else(|| io::Error::other("the process registry cannot be read"))?;
         Ok(handover)
     }
 

@@ -126,7 +126,7 @@ async fn fallback_mechanism_is_shown_after_takeover() {
             ("less", "forbidden", round > 0)
         );
         let table = node.wkctl_ok(&["status"]).await;
-        assert!(table.contains("works by less: forbidden"), "{table}");
+        assert!(table.contains("uses less: forbidden"), "{table}");
         assert_eq!(node.instance("api@0").await.means, "", "it has no choice");
         if round == 0 {
             node.kill_and_respawn_supervisor().await;

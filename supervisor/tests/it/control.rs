@@ -93,8 +93,7 @@ async fn scales_a_pool_up_and_down() {
     let node = TestNode::start().await;
     // Moving work between slots takes three steps, each with a new epoch of the node table. A move that takes too long
     // is cancelled and tried again.
-    let is_rebalanced =
-        |from: u64, to: u64, text: &str| to == from + 3 || to > from + 3 && text.contains("tried again");
+    let is_rebalanced = |from: u64, to: u64, text: &str| to == from + 3 || to > from + 3 && text.contains("retrying");
     let before = node.status().await.epoch;
     let text = node.wkctl_ok(&["scale", "worker.channel=3"]).await;
     let status = node.status().await;

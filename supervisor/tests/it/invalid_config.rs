@@ -31,7 +31,7 @@ async fn row_52_invalid_config_aborts_reexec() {
     assert!(
         output.status.code() == Some(78)
             && text.contains("connIdleTime")
-            && text.contains("the old supervisor goes on"),
+            && text.contains("the old supervisor keeps running"),
         "{output:?}"
     );
     assert_eq!(incarnations(&wait_ready(&node).await), incarnations(&before));

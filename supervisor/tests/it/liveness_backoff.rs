@@ -25,7 +25,7 @@ async fn row_12_reloaded_liveness_checks_detect_hang() {
         &format!("supervisor:\n  daemons:\n    worker.user:\n      {FAST_LIVENESS}\nmanager:\n"),
     );
     let output = node.wkctl_ok(&["reload"]).await;
-    assert!(output.contains("3 keys hold at once") && !output.contains("pending restart"), "{output}");
+    assert!(output.contains("3 keys apply at once") && !output.contains("pending restart"), "{output}");
     assert_eq!(pids(&node.status().await), pids(&before), "{}", node.output());
     node.signal("worker.user@0", Signal::SIGUSR1).await;
     node.wait_for_restart("worker.user@0", 1).await;
@@ -67,7 +67,8 @@ async fn row_15_crash_loop_uses_configured_backoff() {
     );
     let text = node.wkctl_ok(&["why", "api"]).await;
     assert!(
-        text.contains("next pauses   20 ms, 20 ms, 20 ms") && text.contains("… (±0 %, forgotten after 60 s of ready)"),
+        text.contains("next delays   20 ms, 20 ms, 20 ms")
+            && text.contains("… (±0 %, reset after 60 s of being ready)"),
         "{text}"
     );
     std::fs::remove_file(node.dir().join(FAULTS_DIR).join("api@0")).unwrap();

@@ -66,7 +66,7 @@ async fn row_52_reexec_refuses_no_connection() {
         let old_exec_id = exec_id(&node).await;
         let text = node.wkctl_ok(&["reexec"]).await;
         node.wkctl_ok(&["status"]).await;
-        assert!(text.contains("goes on"), "{text}");
+        assert!(text.contains("continues as"), "{text}");
         assert_ne!(exec_id(&node).await, old_exec_id);
         let status = node.wait_for_status("ready", |s| s.overall == "ready").await;
         assert_eq!(

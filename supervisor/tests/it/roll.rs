@@ -30,7 +30,7 @@ async fn surge_roll_keeps_capacity_and_removes_extra_slot() {
     let text = node.wkctl_ok(&ROLL_ARGS).await;
     let order = [
         "adds worker.channel@2 for the time",
-        "worker.channel@2   proved, takes its share",
+        "worker.channel@2   proved, takes its buckets",
         "proved (1 of 2)",
         "proved (2 of 2)",
     ];
@@ -63,7 +63,7 @@ async fn failed_surge_slot_aborts_roll_before_replacing() {
     assert_eq!(channel_generations(&status), [1, 1]);
     node.set_fault("worker.channel@2", "");
     let resume_command =
-        err.split("to go on: wkctl ").nth(1).and_then(|rest| rest.split(';').next()).expect("a command to go on");
+        err.split("to continue: wkctl ").nth(1).and_then(|rest| rest.split(';').next()).expect("a command to go on");
     let text = node.wkctl_ok(&resume_command.split(' ').chain(["--min-ready", "100ms"]).collect::<Vec<_>>()).await;
     assert!(text.ends_with("rolled 2\n"), "{text}");
 }

@@ -96,7 +96,7 @@ impl HookHandler {
     pub fn accept(&self, peer: &Peer, item: &Delivery) {
         let Ok((requester, request)) = RequestOrigin::decode_hook(peer, item) else {
             Damaged::Item.count();
-            tracing::error!(sender = peer.name(), "a question cannot be read");
+            tracing::error!(sender = peer.name(), "a hook request cannot be decoded");
             return peer.settle(item.position);
         };
         let Some(tx) = &self.tx else {
@@ -192,7 +192,7 @@ impl HookDispatcher {
             }
         };
         if timeout(HOOK_STOP_GRACE, drain).await.is_err() {
-            tracing::debug!("unanswered questions are left to the next api process");
+            tracing::debug!("pending hook requests are left to the next api process");
         }
     }
 
@@ -239,12 +239,12 @@ impl HookDispatcher {
         if result.iter().any(|(_, decision)| decision.is_some()) {
             if self.breaker.record_success() {
                 self.metrics.hook_down.set(0);
-                tracing::info!("the hook answers again: it is asked about every message");
+                tracing::info!("the hook responds again and is called for every message");
             }
         } else if self.breaker.record_failure(Instant::now()) {
             self.metrics.hook_down.set(1);
-            tracing::error!(instead = ?self.timeout_decision,
-                "the hook does not answer: until it does, hooks.beforeSend.onTimeout decides about messages");
+            tracing::error!(decision = ?self.timeout_decision,
+                "the hook does not respond: until it does, hooks.beforeSend.onTimeout decides about messages");
         }
         for (requester, decision) in result {
             self.respond(requester, decision);

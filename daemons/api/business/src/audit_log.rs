@@ -122,7 +122,7 @@ impl AuditLog {
         let mut line = serde_json::to_vec(&entry).unwrap_or_default();
         line.push(b'\n');
         if let Err(err) = self.log_file.lock().write(&line) {
-            tracing::error!(%err, who, what, result, "a change is not in the ledger");
+            tracing::error!(%err, who, what, result, "cannot write a change to the audit log");
         }
     }
 
@@ -140,7 +140,7 @@ impl AuditLog {
             if let Err(err) = read_lines_reversed(&path, collect_line)
                 && err.kind() != io::ErrorKind::NotFound
             {
-                tracing::warn!(%err, path = %path.display(), "the ledger cannot be read");
+                tracing::warn!(%err, path = %path.display(), "cannot read the audit log");
             }
         }
         found

@@ -175,7 +175,7 @@ pub fn json_response<T: Serialize + ?Sized>(status: StatusCode, body: &T) -> Res
             (status, [(header::CONTENT_TYPE, content_type)], memory_budget::into_body(bytes)).into_response()
         }
         Err(err) => {
-            tracing::error!(%err, "answer could not be encoded");
+            tracing::error!(%err, "response could not be encoded");
             StatusCode::INTERNAL_SERVER_ERROR.into_response()
         }
     }

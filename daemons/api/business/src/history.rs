@@ -377,7 +377,7 @@ fn is_too_large(err: &NodeError) -> bool {
 pub fn decode_page(channel: &ChannelKey, records: &[u8]) -> Result<Vec<MessageResp>, NodeError> {
     let stored_message = StoredMessage::read_all(records).map_err(|err| {
         Damaged::Row.count();
-        tracing::error!(%err, ?channel, "records of a read are broken");
+        tracing::error!(%err, ?channel, "cannot decode the records of a read");
         CallError::Mismatch
     })?;
     Ok(stored_message

@@ -173,7 +173,7 @@ impl EndpointMetrics {
             ),
             dead_letters: metrics.gauge_vec(
                 "wk_api_webhook_dead",
-                "Events that an endpoint refused for good: dead letters.",
+                "Events that an endpoint refused permanently: dead letters.",
                 "endpoint",
                 names,
             ),
@@ -187,7 +187,7 @@ impl ApiMetrics {
         Self {
             requests: metrics.counter_vec(
                 "wk_api_requests_total",
-                "Answered requests by class of the answer.",
+                "Completed requests, by class of the response.",
                 "class",
                 &CLASS_LABELS,
             ),
@@ -199,10 +199,10 @@ impl ApiMetrics {
             ),
             request_seconds: metrics.histogram(
                 "wk_api_request_seconds",
-                "Time from request to answer. Unit: s.",
+                "Time from request to response. Unit: s.",
                 LATENCY_BUCKETS_S,
             ),
-            requests_in_flight: metrics.gauge("wk_api_requests_in_flight", "Requests under way."),
+            requests_in_flight: metrics.gauge("wk_api_requests_in_flight", "Requests in flight."),
             connections: metrics.gauge("wk_api_connections", "Open HTTP connections."),
             owner_retries: metrics.counter(
                 "wk_api_owner_retries_total",
@@ -212,23 +212,23 @@ impl ApiMetrics {
                 "wk_api_passed_again_total",
                 "Requests that were forwarded again, because the serving node failed while it handled them.",
             ),
-            webhook_messages: metrics.counter("wk_api_webhook_messages_total", "Messages that webhooks have taken."),
+            webhook_messages: metrics.counter("wk_api_webhook_messages_total", "Messages that webhooks have accepted."),
             webhook_notices: metrics.counter(
                 "wk_api_webhook_notices_total",
-                "Notices about users that webhooks have taken: offline, online status.",
+                "Notices about users that webhooks have accepted: offline, online status.",
             ),
             webhook_lost: metrics.counter(
                 "wk_api_webhook_lost_total",
                 "Notices about users that no webhook will get: too old, or too many.",
             ),
             webhook_failures: metrics
-                .counter("wk_api_webhook_failures_total", "Requests to webhooks that failed. Each is made again."),
+                .counter("wk_api_webhook_failures_total", "Requests to webhooks that failed. Each is retried."),
             webhook_poison: metrics.counter(
                 "wk_api_webhook_poison_total",
                 "Records of stored messages that could not be read for webhooks.",
             ),
             webhook_pending: metrics
-                .gauge("wk_api_webhook_pending", "Messages that were read for webhooks and not taken by them yet."),
+                .gauge("wk_api_webhook_pending", "Messages that were read for webhooks and not accepted yet."),
             webhook_seconds: metrics.histogram(
                 "wk_api_webhook_seconds",
                 "Time of a request to a webhook. Unit: s.",
@@ -245,19 +245,15 @@ impl ApiMetrics {
                 "Time of a request to hooks.beforeSend. Unit: s.",
                 LATENCY_BUCKETS_S,
             ),
-            hook_down: metrics.gauge(
-                "wk_api_hook_away",
-                "1 while hooks.beforeSend does not answer, and is not asked about messages.",
-            ),
+            hook_down: metrics
+                .gauge("wk_api_hook_away", "1 while hooks.beforeSend does not respond and is not called for messages."),
             hook_last_response: LastResponse::default(),
             datasource_last_response: LastResponse::default(),
             datasource_down: metrics.gauge("wk_api_datasource_away", "1 while the datasource does not answer."),
             gather_failures: metrics
                 .counter("wk_api_gather_failures_total", "Daemons that did not answer when metrics were gathered."),
-            alert_failures: metrics.counter(
-                "wk_api_alert_failures_total",
-                "Alerts that their receivers did not take. Each is sent again.",
-            ),
+            alert_failures: metrics
+                .counter("wk_api_alert_failures_total", "Alerts that their receivers did not accept. Each is retried."),
             conversations_truncated: metrics.counter(
                 "wk_api_conversations_cut_total",
                 "Lists for operators that left conversations out, because a user has more than 200,000.",

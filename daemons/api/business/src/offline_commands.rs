@@ -67,7 +67,7 @@ async fn sync_inner(
         let record_sync = Change::Offer(pb::Offer { uid: request.uid.clone(), channels: positions });
         match propose(node, request.uid, record_sync).await {
             // Return the commands anyway. Without a sync record, the next request returns them again.
-            Err(NodeError::DiskFull) => tracing::debug!("an offer was not stored"),
+            Err(NodeError::DiskFull) => tracing::debug!("a sync of commands was not recorded"),
             result => result.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?,
         }
     }

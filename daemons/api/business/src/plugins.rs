@@ -78,7 +78,7 @@ pub async fn notify_bindings_changed(host: &PluginHost, no: &str) {
 
 /// Converts a refusal of the plugin host. Its text is for people, so the caller gets it unchanged.
 fn to_api_error(refusal: &Refusal) -> ApiError {
-    tracing::warn!(code = ?refusal.code(), why = refusal.message(), "request about plugins failed");
+    tracing::warn!(code = ?refusal.code(), reason = refusal.message(), "request about plugins failed");
     ApiError::Refused(Cow::Owned(refusal.message().to_owned()))
 }
 

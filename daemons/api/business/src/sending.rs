@@ -344,7 +344,7 @@ pub fn new_client_msg_no() -> String {
     let mut bytes = [0_u8; 16];
     // Without randomness this number may repeat, but the message id stays unique.
     if let Err(err) = getrandom::fill(&mut bytes) {
-        tracing::error!(%err, "no randomness for a message number");
+        tracing::error!(%err, "cannot generate a random client_msg_no");
     }
     format!("{}0", hex(&bytes))
 }

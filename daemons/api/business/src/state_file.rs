@@ -17,7 +17,9 @@ pub fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
         Err(err) => Err(err),
     };
     result
-        .inspect_err(|err| tracing::warn!(%err, path = %path.display(), "a file of an earlier process cannot be read"))
+        .inspect_err(
+            |err| tracing::warn!(%err, path = %path.display(), "cannot read the state file of an earlier process"),
+        )
         .ok()
 }
 

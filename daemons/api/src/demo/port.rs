@@ -25,7 +25,7 @@ pub(crate) async fn open(addr: Option<SocketAddr>) -> TcpListener {
                 tracing::warn!(%addr, %err,
                     "the chat demo waits for its port: set demo.addr to a free one, or demo.on to false");
             }
-            Err(err) => tracing::debug!(%addr, %err, "the demo's port is taken"),
+            Err(err) => tracing::debug!(%addr, %err, "the demo's port is in use"),
         }
         sleep(delay).await;
     }

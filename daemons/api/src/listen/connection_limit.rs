@@ -101,7 +101,7 @@ impl ConnectionLimit {
             tracing::warn!(
                 closed,
                 suppressed,
-                "all connections of a port are taken: those that were idle for longest are closed"
+                "a port has reached its connection limit: closing the connections that were idle longest"
             );
         }
     }

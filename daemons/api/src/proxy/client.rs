@@ -282,7 +282,7 @@ async fn relay_upgraded(client: OnUpgrade, node: OnUpgrade) {
 /// Tells whether a failed request may have been carried out.
 fn classify_error(err: &Error) -> SendError {
     let cause = std::error::Error::source(err).and_then(|cause| cause.downcast_ref::<hyper::Error>());
-    tracing::debug!(%err, ?cause, "the node that serves did not answer");
+    tracing::debug!(%err, ?cause, "the serving node did not respond");
     // Cancelled: the connection had ended before the request was written.
     if err.is_connect() || cause.is_some_and(hyper::Error::is_canceled) {
         SendError::NotSent

@@ -228,15 +228,15 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let context = self.apply_context(&position);
         // openraft's test suite installs snapshots without rows.
         let Some(staged) = snapshot_rows.or_else(|| cfg!(test).then(StagedSnapshot::default)) else {
-            return Err(self.report_fatal(MachineError { what: "a copy without rows", source: None }));
+            return Err(self.report_fatal(MachineError { what: "a snapshot without rows", source: None }));
         };
         let (rows, applied_record) = (self.rows.clone(), context.applied_record);
         // Installing the files of a large group takes seconds. On a blocking thread, it does not delay the other
         // groups.
         let installed = tokio::task::spawn_blocking(move || rows.install(staged, &applied_record)).await;
-        let installed = installed.map_err(|error| MachineError::new("take a copy in", error));
+        let installed = installed.map_err(|error| MachineError::new("install a snapshot", error));
         installed
-            .and_then(|result| result.map_err(|error| MachineError::new("take a copy in", error)))
+            .and_then(|result| result.map_err(|error| MachineError::new("install a snapshot", error)))
             .map_err(|error| self.report_fatal(error))?;
         let reloaded = self.machine.get_mut().on_snapshot_installed();
         reloaded.map_err(|error| self.report_fatal(error))?;

@@ -129,8 +129,8 @@ impl PendingStream {
                     tracing::error!(
                         group = id.0,
                         confirmed = confirmed.index,
-                        "this node lacks entries that it had confirmed: its disk was rolled back, or has lost writes. \
-                         It fetches them again"
+                        "this node has lost entries that it had acknowledged: its disk was rolled back, or has lost \
+                         writes. It fetches them again"
                     );
                 }
                 log.record_lost_entries(first.leader_commit.max(Some(confirmed)).unwrap_or(confirmed)).await
@@ -142,7 +142,7 @@ impl PendingStream {
         };
         progress.verified_term.store(first.term, Relaxed);
         recorded.map_err(|err| {
-            tracing::error!(group = id.0, %err, "cannot record on disk which entries this node lacks");
+            tracing::error!(group = id.0, %err, "cannot record on disk which entries this node has lost");
             NetworkError::Refused
         })
     }

@@ -270,7 +270,7 @@ impl Group {
         // `unconstrained` keeps tokio's cooperative budget from delaying it. If sending fails anyway, the responder is
         // dropped, and reports an unknown outcome.
         if !matches!(tokio::task::unconstrained(send).now_or_never(), Some(Ok(()))) {
-            tracing::debug!(group = inner.id.0, "proposal not taken by the consensus core");
+            tracing::debug!(group = inner.id.0, "proposal not accepted by the consensus core");
         }
     }
 
@@ -441,7 +441,10 @@ impl Group {
         // The task of the state machine may still be applying committed entries. It must end before the group is opened
         // again.
         if self.inner.progress.adapter_dropped.acquire().await.is_ok() {
-            tracing::error!(group = self.inner.id.0, "closing mark of a state machine gave a permit");
+            tracing::error!(
+                group = self.inner.id.0,
+                "the semaphore that signals the end of a state machine gave a permit"
+            );
         }
         self.inner.progress.running.store(false, Ordering::Relaxed);
     }

@@ -46,7 +46,7 @@ fn read_rows(rows: &GroupRows, sender: &mpsc::Sender<Bytes>) {
         }
         Ok(None) => {}
         // Without the last frame the other node discards the snapshot.
-        Err(err) => tracing::error!(%err, cause = source_text(&err), "a group cannot be read for its copy"),
+        Err(err) => tracing::error!(%err, cause = source_text(&err), "cannot read a group for its snapshot"),
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn serve(group: &Group, mut frames: Frames) -> Result<Bytes, Ne
     };
     drop(sender);
     let staged: StagedSnapshot = staging.await.map_err(|_| NetworkError::Lost)?.map_err(|err| {
-        tracing::error!(group = group.id().0, %err, cause = source_text(&err), "the copy of a group cannot be kept");
+        tracing::error!(group = group.id().0, %err, cause = source_text(&err), "cannot store the snapshot of a group");
         NetworkError::Refused
     })?;
     let (log_id, membership) = record.and_then(codec::applied_decode).ok_or(NetworkError::Refused)?;

@@ -97,8 +97,8 @@ impl DiskGuard {
                 let needed = needed >> 20;
                 let text = format!(
                     "the disk of {folder} has {free_mb} MB left, and a backup needs {needed} MB: the state has to be \
-                     copied first, because its files cannot be linked here. Make room, or set supervisor.sandbox to \
-                     false (on Linux 5.13 to 5.18 it forbids links)"
+                     copied first, because its files cannot be linked here. Free some disk space, or set \
+                     supervisor.sandbox to false (on Linux 5.13 to 5.18 it forbids links)"
                 );
                 Err(io::Error::new(io::ErrorKind::StorageFull, text))
             }

@@ -343,8 +343,9 @@ impl StateMachine for ChannelMachine {
         self.state = None;
         self.cache.clear();
         // Notifies readers of the new end of the journal.
-        let state =
-            self.take_state().map_err(|error| MachineError::new("load the state of a copied channel group", error))?;
+        let state = self
+            .take_state()
+            .map_err(|error| MachineError::new("load the state of a channel group from a snapshot", error))?;
         self.state = Some(state);
         Ok(())
     }

@@ -268,7 +268,7 @@ impl Failover {
         // Without a majority the proposal gets no answer. The timeout keeps it from delaying elections. If it succeeds
         // later, it still counts only once.
         match timeout(self.lease, self.local().node_group.propose(change.encode())).await {
-            Ok(Ok(_)) => tracing::warn!(node = %id, "a node is silent: the others go on without its clients"),
+            Ok(Ok(_)) => tracing::warn!(node = %id, "a node does not respond: the others continue without its clients"),
             _ => return tracing::debug!(node = %id, "clients not declared lost yet, will retry"),
         }
         monitor.declared_lost.insert(*id);
@@ -309,9 +309,9 @@ impl Failover {
             successors(members, can_serve, defects_of).first().filter(|next| defects_of(**next) < local_defects)
         {
             if let Some(reason) = gate.outage_reason() {
-                tracing::warn!(reason, "this node cannot store: another node takes over");
+                tracing::warn!(reason, "this node cannot store messages: failing over to another node");
             } else if has_wrong_clock {
-                tracing::warn!("the clock of this node differs from all others: another node takes over");
+                tracing::warn!("the clock of this node differs from all others: failing over to another node");
             }
             self.propose_serving_node(*next, members, true).await;
         }
@@ -321,9 +321,9 @@ impl Failover {
     async fn propose_serving_node(&self, next: NodeId, members: &Members, graceful: bool) {
         let change = MemberChange::SetServing { node: next, serving_term: members.serving_term() + 1, graceful };
         match timeout(MEMBER_CHANGE_TIMEOUT, self.local().node_group.propose(change.encode())).await {
-            Ok(Ok(_)) => tracing::warn!(node = %next, "another node serves from now on"),
+            Ok(Ok(_)) => tracing::warn!(node = %next, "failover: another node is now the serving node"),
             Ok(Err(err)) => tracing::debug!(%err, "proposal failed, will retry"),
-            Err(_) => tracing::debug!("no majority answers"),
+            Err(_) => tracing::debug!("no response from a majority"),
         }
     }
 
@@ -352,7 +352,7 @@ impl Failover {
                 self.advance_ids().await;
             }
             self.term_progress.lock().serving_term = Some(serving_term);
-            tracing::info!(serving_term, "this node serves, and leads all groups");
+            tracing::info!(serving_term, "this node is the serving node and leads all groups");
         }
         let is_confirmed = match timeout(2 * self.lease, node_group.read_barrier()).await {
             Ok(Ok(())) => true,

@@ -25,8 +25,8 @@ fn describe(incomplete_groups: usize, lost_at_ms: Option<i64>, now_ms: i64) -> S
     });
     let incomplete_text = (incomplete_groups > 0).then(|| {
         format!(
-            "lacks a part of what it had stored, in {incomplete_groups} groups, as with an older disk: it gets \
-            that again, and does not count until then"
+            "has lost a part of its stored entries in {incomplete_groups} groups, as with an older disk: it fetches \
+             them again, and does not count as a replica until then"
         )
     });
     loss_text.into_iter().chain(incomplete_text).collect::<Vec<_>>().join("; ")

@@ -24,7 +24,7 @@ fn process_problem(row: &Instance) -> Option<(String, String)> {
     let problem = match row.state() {
         _ if row.crash_loop => "keeps crashing",
         State::Failed => "does not run",
-        State::Stuck => "does not end, and nothing takes its place",
+        State::Stuck => "does not end, and cannot be replaced",
         _ => return None,
     };
     Some((row.name.clone(), format!("{} {problem}", row.name)))

@@ -187,7 +187,7 @@ impl Reconciler {
         };
         if tokio::time::timeout(CATCH_UP_TIMEOUT, all_applied).await.is_err() {
             tracing::warn!(
-                "no other copy confirms what was acknowledged last: the newest messages may be missing here"
+                "no other replica confirms what was acknowledged last: the newest messages may be missing here"
             );
         }
     }
@@ -239,8 +239,8 @@ impl Reconciler {
             .filter(|node| *node != serving_node && (serving_node == local_id || *node == local_id))
         {
             if let Some(keys) = reported.record(node, self.links().differing_settings(node, serving_node)) {
-                tracing::warn!(%node, serves = %serving_node, keys,
-                    "settings differ from those of the node that serves: write the same in both files");
+                tracing::warn!(%node, %serving_node, keys,
+                    "settings differ from those of the serving node: use the same in both files");
             }
         }
     }
@@ -273,7 +273,7 @@ impl Reconciler {
         let synced = members.list().iter().find(|member| !member.is_synced && is_synced(member.id));
         if let Some(synced) = synced.filter(|_| serving_node == *node) {
             match group.propose(MemberChange::Synced(synced.id).encode()).await {
-                Ok(_) => tracing::info!(node = %synced.id, "a node has a copy of everything"),
+                Ok(_) => tracing::info!(node = %synced.id, "the replicas of a node are in sync"),
                 Err(err) => tracing::debug!(%err, "proposal failed, will retry"),
             }
         }
@@ -301,7 +301,7 @@ impl Reconciler {
                     .await
                     .is_err()
             {
-                tracing::debug!(group = channel.placement().group.0, "a loss is not recorded yet");
+                tracing::debug!(group = channel.placement().group.0, "lost entries are not recorded yet");
             }
         }
     }
@@ -332,8 +332,8 @@ impl Reconciler {
             let free_id =
                 members.next_free_id().map_or_else(|| "another one".to_owned(), |free_id| free_id.to_string());
             return Err(format!(
-                "another node has or had the number {id}, and none comes back with an empty folder: set cluster.nodeId \
-                 to {free_id}"
+                "another node has or had the id {id}, and a node cannot rejoin with an empty folder: set \
+                 cluster.nodeId to {free_id}"
             ));
         }
         if members.list().len() >= CLUSTER_NODES_MAX {
@@ -344,7 +344,7 @@ impl Reconciler {
         }
         if request.slot_groups != u32::from(layout.shard_count) {
             return Err(format!(
-                "cluster.slotGroupCount is {} there and {} in the cluster: set it alike",
+                "cluster.slotGroupCount is {} there and {} in the cluster: set the same value",
                 request.slot_groups, layout.shard_count
             ));
         }
@@ -385,7 +385,7 @@ impl Reconciler {
             return Ok(pb::JoinReply::default());
         }
         tracing::info!(node = %id, address,
-            "a node joins; programs that do not know several nodes refuse these data from now on");
+            "a node joins; programs without support for several nodes refuse these data from now on");
         // Flush now, so that the database contains the new features. An older program then refuses the data with a
         // clear error, instead of stopping at an unknown command in the log.
         if let Err(error) = blocking_flush(shards.db()).await {
@@ -438,8 +438,8 @@ async fn execute_step(group: Group, step: Step) {
         }
     };
     match tokio::time::timeout(MEMBER_CHANGE_TIMEOUT, change).await.unwrap_or(Err(GroupError::Timeout)) {
-        Ok(()) => tracing::debug!(group = id, ?step, "made"),
-        Err(err) => tracing::debug!(group = id, ?step, %err, "not made yet"),
+        Ok(()) => tracing::debug!(group = id, ?step, "membership change applied"),
+        Err(err) => tracing::debug!(group = id, ?step, %err, "membership change not applied yet"),
     }
 }
 
@@ -459,7 +459,7 @@ impl PeerHandler for RequestHandler {
             let Some(reconciler) = reconciler else { return pb::JoinReply::default() };
             let node = request.node;
             reconciler.handle_join(request).await.unwrap_or_else(|refusal| {
-                tracing::warn!(node, refusal, "a node is not let in");
+                tracing::warn!(node, refusal, "a node was refused");
                 pb::JoinReply { refusal, ..pb::JoinReply::default() }
             })
         }

@@ -122,10 +122,10 @@ pub fn finish_restore(config: &Config, options: &Options, now_ms: i64) -> Result
     let owner_file = config.raft_folder.join(LOG_OWNER_FILE);
     file::remove(&owner_file).map_err(io_error("remove", &owner_file))?;
     tracing::info!(
-        moment = format_time(backup_ms),
+        backup_time = format_time(backup_ms),
         before = marker.cluster,
         cluster = identity.cluster_id,
-        "a backup was restored: it is a cluster of its own now"
+        "a backup was restored: it is now a separate cluster"
     );
     Ok(())
 }

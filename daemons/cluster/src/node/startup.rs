@@ -73,8 +73,8 @@ where
             result = &mut opening => return result,
             () = &mut cancelled => return Err(OpenError::Cancelled),
             () = sleep(PROGRESS_INTERVAL), if restore::is_pending(config) => {
-                context.extend_start_timeout("takes a restored backup over; a damaged one is repaired, which reads all \
-                    of it");
+                context.extend_start_timeout("opens a restored backup; a damaged one is repaired, which reads all of \
+                    it");
             }
         }
     }

@@ -117,7 +117,7 @@ async fn handshake_inbound(
             // suppress warnings about these nodes.
             let limit = if matches!(err, HandshakeError::Refused(_)) { &REFUSED_NODE_LOG } else { &UNKNOWN_CLIENT_LOG };
             if let Some(suppressed) = limit.check() {
-                tracing::warn!(%remote, %err, suppressed, "a node was not let in");
+                tracing::warn!(%remote, %err, suppressed, "the connection of a node was refused");
             }
         }
         Err(_) => tracing::debug!(%remote, "a handshake timed out"),
@@ -176,18 +176,18 @@ impl Shared {
         let (settings, node) = (&self.settings, hello.node);
         if node == u32::from(settings.node.0) {
             let advice =
-                "give each one of its own (cluster.nodeId); if the address is that of this node itself, correct it";
-            return Err(format!("both nodes have the number {node}: {advice}"));
+                "give each its own id (cluster.nodeId); if the address is that of this node itself, correct it";
+            return Err(format!("both nodes have the id {node}: {advice}"));
         }
         if hello.lease_ms != lease_ms(settings) {
             let (ours, theirs) = (lease_ms(settings), hello.lease_ms);
             return Err(format!(
-                "raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set it alike",
+                "raft.electionMax is {ours}ms on node {} and {theirs}ms on node {node}: set the same value",
                 settings.node
             ));
         }
         if allowed_ids.is_some_and(|allowed_ids| !allowed_ids.iter().any(|id| u32::from(*id) == node)) {
-            let text = "without cluster.token only nodes of cluster.initNodes are let in, from the addresses there";
+            let text = "without cluster.token only nodes of cluster.initNodes are accepted, from the addresses there";
             return Err(format!(
                 "{text}: set the same cluster.token on all nodes, or the address of node {node} in the list"
             ));
@@ -197,7 +197,7 @@ impl Shared {
         }
         let ours = self.cluster_id.lock().clone();
         if ours.is_empty() {
-            return Err(format!("node {} is only joining: it is asked again", settings.node));
+            return Err(format!("node {} is still joining: will retry", settings.node));
         }
         if hello.cluster != ours {
             return Err(format!("node {node} belongs to another cluster than node {}", settings.node));

@@ -62,7 +62,7 @@ async fn dial_loop(shared: Arc<Shared>, node: NodeId) {
                 backoff.reset();
                 shared.address_book.send_if_modified(|address_book| address_book.record_success(node, &address));
                 if shared.tracker.lock().set_connect_error(node, None) {
-                    tracing::info!(%node, address, "node is reached again");
+                    tracing::info!(%node, address, "node is reachable again");
                 }
                 let result = client::run(&shared, node, conn).await;
                 tracing::info!(%node, address, ?result, "connection to a node has ended");
@@ -71,7 +71,7 @@ async fn dial_loop(shared: Arc<Shared>, node: NodeId) {
                 let address = shared.member_address(node).unwrap_or_default();
                 let err = address_book::explain_unreachable(node, &address, failures);
                 if shared.tracker.lock().set_connect_error(node, Some(err.clone())) {
-                    tracing::warn!(%node, address, err, "node is not reached");
+                    tracing::warn!(%node, address, err, "node is unreachable");
                 }
             }
         }
@@ -178,7 +178,7 @@ pub(super) async fn persist_address_book(shared: &Shared) {
         let (path, content) = (file.clone(), text.clone());
         match spawn_blocking(move || file::replace(&path, MODE_DEFAULT, content)).await {
             Ok(Ok(())) => saved_text = text,
-            failure => tracing::debug!(?failure, "addresses of other nodes are not kept"),
+            failure => tracing::debug!(?failure, "cannot save the addresses of other nodes"),
         }
     }
 }

@@ -70,8 +70,8 @@ impl Shared {
             self.incarnations.record_refusal(node, ip.to_canonical(), Instant::now());
             let address = self.address_of(node).unwrap_or_default();
             return Err(format!(
-                "node {node} runs at {address}, and another machine has the same number: stop one of them. A clone \
-                 gets an empty data folder and a cluster.nodeId of its own"
+                "node {node} runs at {address}, and another machine has the same id: stop one of them. A clone gets an \
+                 empty data folder and a cluster.nodeId of its own"
             ));
         }
         Ok(())

@@ -29,12 +29,12 @@ pub enum HandshakeError {
     Io(#[from] io::Error),
     /// The other side is not the cluster port of a node.
     #[error(
-        "what answers there is no cluster port of WuKongIM: look at the address; the port is that of cluster.addr, \
+        "the server there is not a cluster port of WuKongIM: check the address; the port is that of cluster.addr, \
          11110 by default"
     )]
     NotANode,
     /// Only one side uses encryption.
-    #[error("cluster.insecure differs between the two nodes: set it alike")]
+    #[error("cluster.insecure differs between the two nodes: set the same value")]
     EncryptionMismatch,
     /// The tokens of both sides differ.
     #[error("cluster.token differs between the two nodes: set the same on all")]
@@ -51,7 +51,7 @@ pub enum HandshakeError {
     #[error("{0}")]
     Refused(String),
     /// A message cannot be decoded.
-    #[error("the other node says what this version does not understand")]
+    #[error("the other node sent a message that this version does not understand")]
     Malformed,
 }
 

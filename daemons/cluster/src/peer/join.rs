@@ -23,14 +23,14 @@ const JOIN_NONCE_FILE: &str = "born";
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     /// The cluster refuses the node for a reason that does not go away by itself.
-    #[error("node {node} is not let in: {reason}")]
+    #[error("node {node} was refused: {reason}")]
     Refused {
         node: NodeId,
         /// Reason that the cluster gives.
         reason: String,
     },
     /// The only seed is this node itself: `cluster.nodeId` is probably wrong.
-    #[error("cluster.seed names only node {node}, which is this one: set cluster.nodeId to a number of its own")]
+    #[error("cluster.seed names only node {node}, which is this one: set cluster.nodeId to an unused id")]
     SeedIsSelf {
         /// This node.
         node: NodeId,
@@ -68,12 +68,12 @@ pub async fn find_cluster(
         let mut join_round = JoinRound::default();
         for other in peers.other_nodes(node) {
             if let Some(cluster) = request_join(links, config, nonce, &other.addr.to_string(), &mut join_round).await? {
-                tracing::info!(cluster, "this node was let into a cluster");
+                tracing::info!(cluster, "this node has joined a cluster");
                 return Ok(Some(cluster));
             }
         }
         if is_founder && join_round.empty_nodes == peers.other_nodes(node).count() {
-            tracing::info!("no node of cluster.initNodes has a cluster: this one makes it");
+            tracing::info!("no node of cluster.initNodes has a cluster: this one creates it");
             return Ok(None);
         }
         if join_round.details != reported || Instant::now() >= next_report_at {

@@ -479,7 +479,7 @@ impl Shared {
         let timeout_error = |_| {
             HandshakeError::Io(io::Error::new(
                 io::ErrorKind::TimedOut,
-                "no answer within 3 s: look at the address and at firewalls",
+                "no answer within 3 s: check the address and firewalls",
             ))
         };
         tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, opening).await.map_err(timeout_error)?
@@ -493,7 +493,7 @@ fn explain_connect_error(err: io::Error) -> io::Error {
             "nothing listens there: start the node, with cluster.token or cluster.initNodes, which open its port"
         }
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable | io::ErrorKind::TimedOut => {
-            "there is no way to it: look at the address and at firewalls"
+            "there is no route to it: check the address and firewalls"
         }
         _ => return err,
     };

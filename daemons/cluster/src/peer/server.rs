@@ -164,7 +164,7 @@ impl ServerConn<'_> {
             let reply = match request {
                 Ok(request) => shared.join(request).await,
                 Err(_) => pb::JoinReply {
-                    refusal: "the versions of the two nodes do not understand each other".into(),
+                    refusal: "the versions of the two nodes are not compatible".into(),
                     ..pb::JoinReply::default()
                 },
             };

@@ -81,7 +81,7 @@ pub(super) async fn send(
     let conn = shared.connect(&address, Some(target), Purpose::Copy).await.map_err(|_| NetworkError::Unreachable)?;
     let (mut reader, mut writer) = tokio::io::split(conn);
     let (started, mut bytes) = (Instant::now(), 0);
-    tracing::info!(node = %target, group = group.0, "sends a copy of a group");
+    tracing::info!(node = %target, group = group.0, "sending a snapshot of a group");
     let sending = async {
         loop {
             let body = frames.next().await.unwrap_or_default();
@@ -103,10 +103,10 @@ pub(super) async fn send(
     };
     if response.kind & REFUSAL_BITS == REFUSAL_BITS {
         // The other node is still starting, its disk is full, or its program is older. Its log has the reason.
-        tracing::debug!(node = %target, group = group.0, "a copy of a group was refused");
+        tracing::debug!(node = %target, group = group.0, "a snapshot of a group was refused");
         return Err(NetworkError::Unreachable);
     }
-    tracing::info!(node = %target, group = group.0, bytes, took = ?started.elapsed(), "a copy of a group has arrived");
+    tracing::info!(node = %target, group = group.0, bytes, took = ?started.elapsed(), "received a snapshot of a group");
     Ok(response.body)
 }
 

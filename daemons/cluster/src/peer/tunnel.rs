@@ -148,7 +148,7 @@ pub(super) fn forward_inbound(shared: &Arc<Shared>, process: &str, mut conn: Box
     let (Some(socket), Ok(permit)) =
         (shared.processes.socket_of(process), Arc::clone(&shared.tunnels.permits).try_acquire_owned())
     else {
-        return tracing::debug!(process, "a tunnel leads nowhere now");
+        return tracing::debug!(process, "a tunnel was refused: unknown process, or too many tunnels");
     };
     let process = process.to_owned();
     shared.tunnels.runtime.spawn(async move {

@@ -79,7 +79,7 @@ impl Admin for AdminService {
             self.dispatcher.slow_read_pool.read(move || Ok(backups.last_backup().record(moment_ms, bytes))).await;
         result
             .map_err(|refusal| refusal.to_status())?
-            .map_err(|err| tonic::Status::internal(format!("note the backup: {err}")))?;
+            .map_err(|err| tonic::Status::internal(format!("record the backup: {err}")))?;
         tracing::info!(bytes, full, "a backup was made");
         Ok(Response::new(pb::BackupKeptReply {}))
     }

@@ -183,16 +183,16 @@ mod tests {
                 .collect()
         };
         assert_eq!(
-            problem_texts(&failing, &["does not reach node 1"]),
-            ["gateway@0 keeps crashing", "does not reach node 1", "its clock is wrong"]
+            problem_texts(&failing, &["cannot reach node 1"]),
+            ["gateway@0 keeps crashing", "cannot reach node 1", "its clock is wrong"]
         );
         assert_eq!(
             problem_texts(&NodeState { no_clients: true, ..node(3) }, &[])[0],
             "takes no clients, because node 1 does not deliver to them"
         );
         assert_eq!(
-            problem_texts(&NodeState { silent_ms: Some(9_000), ..failing }, &["is not reached at a:1: refused"]),
-            ["is away: it is not reached at a:1: refused"]
+            problem_texts(&NodeState { silent_ms: Some(9_000), ..failing }, &["is unreachable at a:1: refused"]),
+            ["is away: it is unreachable at a:1: refused"]
         );
         let both = assess_cluster(
             vec![node(1), NodeState { troubles: vec!["gateway@0 does not run".into()], ..node(2) }, unreachable(3)],

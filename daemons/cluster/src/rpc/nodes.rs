@@ -104,7 +104,7 @@ impl NodesService {
                     if error != last_error {
                         tracing::error!(
                             err,
-                            "processes of other nodes are not reached: sockets in the runtime folder cannot be made"
+                            "processes of other nodes are unreachable: cannot create sockets in the runtime folder"
                         );
                     }
                 }
@@ -265,7 +265,7 @@ impl NodesService {
                     (Some(leader), Some(reconciler)) => reconciler.links().forward_proposal(leader, command).await,
                     _ => None,
                 };
-                let text = "the node that leads does not answer, or another one is about to lead: try again";
+                let text = "the leader does not respond, or an election is in progress: try again";
                 response.map(|response| response == b"1"[..]).ok_or_else(|| tonic::Status::unavailable(text))
             }
             Err(error) => Err(Refusal::from(error).to_status()),
@@ -289,7 +289,7 @@ impl Service for NodesService {
         let members = self.local.cluster_state.members();
         if let Some(unreachable) = first_unreachable(&members, |node| self.peer_status(node)) {
             let text = format!(
-                "node {} is away, and its program may be older: bring it back, or take it out with `wkctl nodes remove \
+                "node {} is away, and its program may be older: bring it back, or remove it with `wkctl nodes remove \
                  {0}`",
                 unreachable.id
             );
@@ -314,7 +314,7 @@ impl Service for NodesService {
             .filter(|_| drained && members.serving_node() == Some(member.id))
         {
             return Err(tonic::Status::failed_precondition(format!(
-                "node {id} serves, and no other one can now: {reason}"
+                "node {id} is the serving node, and no other node can serve now: {reason}"
             )));
         }
         self.propose(MemberChange::Drain { node: member.id, drained }.encode()).await?;
@@ -326,7 +326,7 @@ impl Service for NodesService {
         let member = find_member(&members, id)?;
         let (group_voters, is_reachable) = (self.group_voters(), |id| self.is_reachable(id));
         let serving_refusal =
-            || format!("node {id} serves: `wkctl nodes drain {id}` lets another one, then it can be taken out");
+            || format!("node {id} is the serving node: run `wkctl nodes drain {id}` first, then remove it");
         let serving_refusal = || (members.serving_node() == Some(member.id)).then(serving_refusal);
         if let Some(reason) = quorum_blocker(&group_voters, is_reachable)
             .or_else(serving_refusal)
@@ -335,7 +335,7 @@ impl Service for NodesService {
             return Err(tonic::Status::failed_precondition(reason));
         }
         self.propose(MemberChange::Leave(member.id).encode()).await?;
-        tracing::info!(node = id, "a node was taken out; its number is not used again");
+        tracing::info!(node = id, "a node was removed; its id is not used again");
         Ok(Response::new(pb::RemoveReply {}))
     }
 
@@ -370,8 +370,8 @@ impl Service for NodesService {
                 node = id,
                 seconds = behind_ms / 1000,
                 instance,
-                "clients of a node are too far behind: they connect again, and read what they missed. If it comes \
-                 again, give the node a faster line, or fewer clients"
+                "clients of a node are too far behind: they reconnect and read what they missed. If this happens \
+                 again, give the node a faster network, or fewer clients"
             );
         }
         Ok(Response::new(pb::BehindReply {}))

@@ -93,7 +93,7 @@ fn repair_wal(path: &Path, options: &Options, mut depth: CheckDepth) -> Result<R
             Some(_) if depth == CheckDepth::Framing => depth = CheckDepth::Checksums,
             Some(WalFault::Torn { position, bytes }) => {
                 tracing::warn!(folder = %path.display(), %position, bytes,
-                    "raft log ends in a torn record, as after a power cut: cut off, it was not acknowledged");
+                    "raft log ends in a torn record, as after a power cut: truncated, it was not acknowledged");
                 truncate(&path.join(&position.file), position.offset).map_err(io_error)?;
                 repair = Repair::Truncated;
             }
@@ -124,7 +124,7 @@ fn open_after_missing_wal(path: &Path, options: &Options, error: &rocksdb::Error
         path,
         options,
         position,
-        format!("what was stored before this place is missing ({})", error.as_ref()),
+        format!("what was stored before this position is missing ({})", error.as_ref()),
     )?;
     open_strict(path, options, Repair::Discarded).map_err(|error| engine_error(path, error))
 }
@@ -135,7 +135,7 @@ fn discard_if_accepted(path: &Path, options: &Options, position: WalPosition, wh
         let accept_token = position.to_string();
         return Err(OpenError::LogLoss { folder: path.into(), what: format!("{what}, at {position}"), accept_token });
     }
-    tracing::error!(folder = %path.display(), %position, "raft log is given up from here on, as storage.acceptLogLoss \
+    tracing::error!(folder = %path.display(), %position, "raft log is discarded from here on, as storage.acceptLogLoss \
         says; the files are kept as *.{DISCARDED_EXTENSION}");
     discard_from(path, &position).map_err(|error| OpenError::Engine { path: path.into(), source: error.into() })
 }

@@ -219,7 +219,7 @@ impl WalFile {
         let len = usize::from(u16::from_le_bytes([low, high]));
         let fragment = Fragment { kind, payload_offset: offset + HEADER_BYTES as u64, len };
         match kind {
-            0 if len == 0 => Err(ScanError::Malformed("zeros stand in place of a record")),
+            0 if len == 0 => Err(ScanError::Malformed("zeros instead of a record")),
             KIND_FULL..=KIND_LAST if fragment.end() <= block_end(offset) => match fragment.end() <= self.len {
                 true => Ok(fragment),
                 false => Err(ScanError::Malformed("the file ends within a record")),
@@ -257,7 +257,7 @@ impl WalFile {
             }
             if self.depth == CheckDepth::Checksums {
                 if !self.checksum_matches(fragment).map_err(|error| (start, error.into()))? {
-                    return Err((start, ScanError::Malformed("the checksum does not fit")));
+                    return Err((start, ScanError::Malformed("the checksum does not match")));
                 }
                 let missing_bytes = BATCH_HEADER_BYTES - header.len();
                 header.extend_from_slice(

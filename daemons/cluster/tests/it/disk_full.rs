@@ -42,7 +42,7 @@ async fn node_without_space_for_snapshot_reports_it_and_recovers() {
         state().await.is_some_and(|node| {
             node.waits_for
                 .iter()
-                .any(|reason| reason.contains("no room for its copies") && reason.contains("storage.diskReserve"))
+                .any(|reason| reason.contains("no space for its replicas") && reason.contains("storage.diskReserve"))
         })
     })
     .await;

@@ -286,7 +286,7 @@ async fn handshake_refusal_states_the_mismatch() {
             1,
             "raft.electionMax is 3000ms on node 1 and 9000ms on node 2",
         ),
-        (settings(NodeId(1), any_port()), "c", 1, "both nodes have the number 1"),
+        (settings(NodeId(1), any_port()), "c", 1, "both nodes have the id 1"),
         (settings(NodeId(3), any_port()), "c", 1, "node 3 is no member any more"),
         (two(), "d", 1, "node 2 belongs to another cluster"),
         (two(), "c", 7, "node 1 answers there, not 7. If node 7 is lost for good: `wkctl nodes remove 7`"),
@@ -307,7 +307,7 @@ async fn handshake_refusal_states_the_mismatch() {
     let joining = Links::open(settings(NodeId(4), any_port()), "").unwrap();
     links.set_peers(vec![PeerAddress { node: NodeId(4), address: joining.address().to_string() }]);
     wait_until("a node that is not there yet", || {
-        links.peer_status(NodeId(4)).connect_error.contains("node 4 is only joining")
+        links.peer_status(NodeId(4)).connect_error.contains("node 4 is still joining")
     })
     .await;
 }
@@ -419,7 +419,7 @@ async fn duplicate_node_id_is_refused_while_original_is_up() {
     };
     let incarnation = || local.peer_status(NodeId(2)).last_state.map_or(0, |state| state.life);
     let is_refused =
-        |links: &Links| links.peer_status(NodeId(1)).connect_error.contains("another machine has the same number");
+        |links: &Links| links.peer_status(NodeId(1)).connect_error.contains("another machine has the same id");
     let node = start(any_port());
     let address = node.address();
     local.set_peers(vec![PeerAddress { node: NodeId(2), address: address.to_string() }]);

@@ -210,7 +210,7 @@ impl Gateway {
                     return Ok(());
                 }
             };
-            tracing::info!(reason, "another program did not take over");
+            tracing::info!(reason, "reexec attempt failed");
             if Instant::now() >= deadline {
                 break reason;
             }
@@ -260,13 +260,7 @@ impl Gateway {
         self.context.fail_point(ReexecStep::SaveState).map_err(|failure| failure.error_chain())?;
         let bytes = handover.encode_to_vec();
         let [frozen_us, packed_us] = [frozen_us - began_us, monotonic_us() - frozen_us];
-        tracing::info!(
-            frozen_us,
-            packed_us,
-            bytes = bytes.len(),
-            format = handover.format,
-            "another program takes over"
-        );
+        tracing::info!(frozen_us, packed_us, bytes = bytes.len(), format = handover.format, "starting the reexec");
         let Err(error) = command.execute(&self.context, &bytes);
         Ok(error)
     }

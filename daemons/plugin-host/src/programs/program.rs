@@ -130,7 +130,7 @@ impl Program {
                 tracing::warn!(
                     program = self.name,
                     lines = state.log_window.1 - LINES_LOGGED_PER_S,
-                    "lines of a plugin were left out"
+                    "log lines of a plugin were dropped"
                 );
             }
             state.log_window = (Instant::now(), 0);

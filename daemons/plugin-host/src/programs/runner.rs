@@ -89,7 +89,7 @@ impl ProgramRunner {
                 continue;
             };
             let (delay, is_crash_loop) = backoff.record_crash(started_at.elapsed(), Instant::now());
-            tracing::warn!(program = program.name, reason, again_after = ?delay, "plugin ended");
+            tracing::warn!(program = program.name, reason, retry_in = ?delay, "plugin ended");
             let crash_loop_message = is_crash_loop
                 .then(|| format!("crash loop: {reason}; the next try comes after {} minutes", delay.as_secs() / 60));
             program.record_exit(reason, crash_loop_message);

@@ -39,7 +39,7 @@ pub enum ReadError {
         version: String,
     },
     /// The manifest is damaged, so that no file can be located.
-    #[error("its list of files (backup.json) is damaged or cut")]
+    #[error("its list of files (backup.json) is damaged or truncated")]
     DamagedManifest,
     /// The manifest has names or sizes that are not allowed.
     #[error(transparent)]
@@ -103,8 +103,10 @@ impl fmt::Display for Damage {
         let name = &self.name;
         match self.kind {
             DamageKind::ChecksumMismatch(offset) => write!(f, "{name} is damaged in the MiB from byte {offset} on"),
-            DamageKind::Truncated(offset) => write!(f, "the backup is cut: it ends after {offset} bytes of {name}"),
-            DamageKind::Missing => write!(f, "{name} is missing, because the backup is cut"),
+            DamageKind::Truncated(offset) => {
+                write!(f, "the backup is truncated: it ends after {offset} bytes of {name}")
+            }
+            DamageKind::Missing => write!(f, "{name} is missing, because the backup is truncated"),
             DamageKind::BadFraming => write!(f, "the tar is damaged around {name}"),
         }
     }

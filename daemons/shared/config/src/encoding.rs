@@ -70,8 +70,8 @@ pub(crate) fn encoding_advice(bytes: &[u8], line: usize, is_secret: bool) -> Str
     let previews = LIKELY_ENCODINGS.into_iter().filter_map(preview);
     let previews: Vec<String> = previews.filter(|_| !is_secret).collect();
     match previews.as_slice() {
-        [] => format!("letters that are not UTF-8: {advice}"),
-        list => format!("letters that are not UTF-8: {}; {advice}", list.join(", ")),
+        [] => format!("characters that are not UTF-8: {advice}"),
+        list => format!("characters that are not UTF-8: {}; {advice}", list.join(", ")),
     }
 }
 

@@ -22,8 +22,9 @@ pub(crate) fn resolve(
         let Some(absolute) = absolute_path(path, home, env.working_dir()) else { continue };
         // A systemd service runs in `/`, so a relative path probably does not mean what the user intended.
         if !path.starts_with('~') && env.working_dir() == Some(Path::new("/")) {
-            warnings
-                .push(format!("{key} = {path:?} means {absolute}, as the node is started in /: write the whole path"));
+            warnings.push(format!(
+                "{key} = {path:?} means {absolute}, as the node is started in /: write the absolute path"
+            ));
         }
         *path = absolute;
     }
@@ -387,6 +388,9 @@ mod tests {
         let loaded = load_in("/", "rootDir: ./data\ndataDir: ~/d\n");
         assert_eq!(loaded.config.root_dir, "/data");
         let warnings: Vec<_> = loaded.warnings.iter().filter(|w| w.contains("means")).collect();
-        assert_eq!(warnings, ["rootDir = \"./data\" means /data, as the node is started in /: write the whole path"]);
+        assert_eq!(
+            warnings,
+            ["rootDir = \"./data\" means /data, as the node is started in /: write the absolute path"]
+        );
     }
 }

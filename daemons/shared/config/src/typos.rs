@@ -210,7 +210,7 @@ fn describe_char(c: char) -> String {
         ('\u{3000}', _) => "a full-width space (U+3000)".to_owned(),
         (_, Some(' ')) => format!("an unusual space (U+{code_point:04X})"),
         (_, Some(ascii)) => format!("{c} (U+{code_point:04X}) in place of {ascii}"),
-        _ => format!("an invisible letter (U+{code_point:04X})"),
+        _ => format!("an invisible character (U+{code_point:04X})"),
     }
 }
 
@@ -234,9 +234,9 @@ mod tests {
         ("addr: tcp：／／0.0.0.0：１", "addr: tcp://0.0.0.0:1", "in place of /"),
         ("rootDir: “/data”", "rootDir: \"/data\"", "“ (U+201C) in place of \""),
         ("rootDir: “/数据（新）”", "rootDir: \"/数据（新）\"", "U+201D"),
-        ("rootDir: /data\u{200b}x", "rootDir: /datax", "an invisible letter (U+200B)"),
+        ("rootDir: /data\u{200b}x", "rootDir: /datax", "an invisible character (U+200B)"),
         ("rootDir: /data\u{3000}# here", "rootDir: /data  # here", "a full-width space (U+3000) before the comment"),
-        ("\u{feff}addr: x", "addr: x", "an invisible letter (U+FEFF) before the key"),
+        ("\u{feff}addr: x", "addr: x", "an invisible character (U+FEFF) before the key"),
         ("“addr”: x", "addr: x", "“ (U+201C) in place of \" at the key"),
         ("addr = tcp://0.0.0.0:1", "addr: tcp://0.0.0.0:1", "= in place of :"),
         ("external:\u{a0}", "external:", "after the colon"),

@@ -191,11 +191,7 @@ impl Feed {
             let is_wanted = entry.channel.is_none() || self.shared.consumer.wants(entry);
             let messages = if is_wanted { self.shared.consumer.decode_entry(entry) } else { Some(Vec::new()) };
             if messages.is_none() {
-                tracing::error!(
-                    group = self.group,
-                    index = entry.index,
-                    "journal entry cannot be read and is passed over"
-                );
+                tracing::error!(group = self.group, index = entry.index, "journal entry cannot be read and is skipped");
                 self.shared.config.metrics.unreadable.inc();
                 Damaged::Row.count();
             }
@@ -280,7 +276,7 @@ impl Feed {
         self.epoch.advance();
         if let Some(suppressed) = FAILURE_LOG.check() {
             let (consumer, reason) = (&*self.shared.name, &failure.reason);
-            tracing::warn!(consumer, group = self.group, messages, reason, suppressed, "messages were not taken");
+            tracing::warn!(consumer, group = self.group, messages, reason, suppressed, "messages were not accepted");
         }
     }
 
@@ -330,7 +326,7 @@ impl Feed {
                 let consumer = &*self.shared.name;
                 let messages = skipped.messages;
                 let reason = &failure.reason;
-                tracing::warn!(consumer, group = self.group, messages, reason, "old messages are passed over");
+                tracing::warn!(consumer, group = self.group, messages, reason, "old messages are skipped");
                 self.shared
                     .consumer
                     .on_dead_lettered(messages - self.skipped.as_ref().map_or(0, |previous| previous.messages));
@@ -346,7 +342,7 @@ impl Feed {
             }
             Ok(_) => false,
             Err(err) => {
-                tracing::warn!(consumer = &*self.shared.name, %err, "old messages were not passed over");
+                tracing::warn!(consumer = &*self.shared.name, %err, "old messages were not skipped");
                 false
             }
         }

@@ -297,7 +297,7 @@ fn spawn_feeds(shared: &Arc<SharedState>, starts: &[u64], ends: Option<&[u64]>, 
         tracker.wait().await;
         shared.consumers.cursors.save(shared.journal()).await;
         if has_end && !stop_token.is_cancelled() {
-            tracing::info!(consumer = &*shared.name, "everything was sent again");
+            tracing::info!(consumer = &*shared.name, "the replay is complete");
             if let Err(err) = shared.consumers.remove(&shared.name).await {
                 tracing::warn!(consumer = &*shared.name, %err,
                     "cursors of a finished replay were not removed: retrying at the next start");

@@ -293,7 +293,7 @@ impl Launch {
 pub(crate) fn record_exit(daemon: Daemon, args: &Args, env: &Env) -> Result<(), LaunchError> {
     let (_, dir) = load_config_and_dir(args, env)?;
     let result = LastExit::record(env, &dir, InstanceName { daemon, slot: args.slot });
-    result.map_err(|source| LaunchError::Socket { action: "note the end of this instance in", path: dir, source })
+    result.map_err(|source| LaunchError::Socket { action: "record the end of this instance in", path: dir, source })
 }
 
 /// Configuration and runtime folder of a daemon without a supervisor.

@@ -23,7 +23,7 @@ pub async fn follow_log_rotation(socket: OwnedFd) {
             if let Ok(Some(log)) = socket.try_io(Interest::READABLE, || receive_fd(&socket)) {
                 rustix::stdio::dup2_stdout(&log)?;
                 rustix::stdio::dup2_stderr(&log)?;
-                tracing::info!("the log goes on here: its file was removed or moved away");
+                tracing::info!("the log continues here: its file was removed or moved away");
             }
         }
     };

@@ -57,7 +57,7 @@ impl Membership {
         loop {
             match Self::try_join(&node_sock, report()).await {
                 Ok(membership) => return membership,
-                Err(err) if has_logged => tracing::debug!(err, "still no place in the node table"),
+                Err(err) if has_logged => tracing::debug!(err, "still not in the node table"),
                 Err(err) => tracing::info!(err, "waiting for the host of the node table"),
             }
             has_logged = true;
@@ -122,7 +122,7 @@ impl Membership {
                         ..self.report.clone() }).await;
                 }
                 () = leaving.cancelled(), if !self.report.leaving => {
-                    context.notifier().status("leaving: others take over what it owns");
+                    context.notifier().status("leaving: its buckets move to other workers");
                     self.send_report(pb::JoinReport { leaving: true, ..self.report.clone() }).await;
                 }
                 () = shutdown.cancelled(), if !self.report.draining => {

@@ -181,7 +181,7 @@ impl Context {
     pub fn complete_reexec(&self, text: &str) -> Option<UnnamedFds> {
         let Handover { state: _, fds, reexec_number, rollback_reason, rollback: _ } =
             self.inner.reexec_state.handover.lock().take()?;
-        tracing::info!(exchange = reexec_number, rollback_reason, text, "took over");
+        tracing::info!(reexec_number, rollback_reason, text, "reexec complete");
         *self.inner.last_reexec.lock() = (reexec_number, rollback_reason.unwrap_or_else(|| text.to_owned()));
         Some(fds)
     }

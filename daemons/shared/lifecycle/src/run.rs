@@ -165,7 +165,7 @@ where
                 context.begin_drain();
             }
             () = sleep_until_opt(leave_deadline), if context.drain_deadline().is_none() => {
-                tracing::warn!("nobody has taken the share over: draining");
+                tracing::warn!("the buckets were not moved in time: draining");
                 context.begin_drain();
             }
             // Another task has begun the drain. Loop again to wait for its deadline.

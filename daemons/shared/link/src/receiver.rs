@@ -446,7 +446,7 @@ async fn serve_stream(
             () = stop.cancelled() => return Err(io::Error::other("replaced by a newer stream")),
             // Cancel safe: a permit, a message and a wake-up are taken completely or not at all.
             permit = outgoing.reserve(), if report_now => {
-                let permit = permit.map_err(|_| io::Error::other("the sender went away"))?;
+                let permit = permit.map_err(|_| io::Error::other("the sender disconnected"))?;
                 let report = peer.inner.inbox.lock().take_report();
                 timer.urgency = ReportUrgency::Idle;
                 if let Some(Report { received, settled, failed }) = report {

@@ -63,7 +63,7 @@ impl std::fmt::Debug for RawHandler {
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The runtime cannot use the listener.
-    #[error("take over the listener")]
+    #[error("adopt the listener")]
     Listener(#[source] io::Error),
     /// The identity is not valid as a header value.
     #[error("identity {0:?} is not a header value")]
@@ -198,7 +198,7 @@ fn dispatch_by_preface(
                             Some(handler) => (handler.on_conn)(stream),
                             None => return Some((Ok(stream), (incoming, peeking, raw_handlers))),
                         },
-                        Err(err) => tracing::debug!(%err, "a peer went away"),
+                        Err(err) => tracing::debug!(%err, "a peer disconnected"),
                     },
                     accepted = incoming.next() => match accepted? {
                         Ok(stream) => peeking.push(peek_prefix(stream)),

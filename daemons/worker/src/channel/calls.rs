@@ -150,7 +150,7 @@ impl ClusterCaller {
                 let stored = store::request_id(&cluster, streams).await;
                 Reply::StreamsLoaded(
                     indexes,
-                    stored.inspect_err(|err| tracing::debug!(%err, "streams cannot be read, it is tried again")).ok(),
+                    stored.inspect_err(|err| tracing::debug!(%err, "cannot read streams, will retry")).ok(),
                 )
             }),
             Call::CompleteMessage(stream, stream_end) => Box::pin(async move {

@@ -81,7 +81,7 @@ impl ChannelWorker {
                 let bucket = bucket.index();
                 tracing::error!(
                     bucket,
-                    "the cluster has seen a newer owner of a bucket that is ours: it is taken over again"
+                    "the cluster has seen a newer owner of a bucket that is ours: activating it again"
                 );
                 self.activate(vec![bucket], output);
             }

@@ -309,7 +309,7 @@ impl PoolHandler for ChannelPool {
         {
             tracing::warn!(%err, "last cursors are not saved: the next process will distribute some messages again");
         }
-        tracing::info!(under_way, "channel pool has drained");
+        tracing::info!(in_flight = under_way, "channel pool has drained");
     }
 }
 
@@ -377,7 +377,7 @@ impl ChannelPool {
 fn notify_all(waiters: &mut Vec<oneshot::Sender<()>>) {
     for waiter in waiters.drain(..) {
         if waiter.send(()).is_err() {
-            tracing::debug!("the caller has given up");
+            tracing::debug!("the caller no longer waits");
         }
     }
 }

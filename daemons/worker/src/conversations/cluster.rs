@@ -141,7 +141,7 @@ pub async fn apply_changes(
     while let Some(batch) = batches.pop() {
         match (propose(cluster, batch.to_vec(), deadline).await, batch) {
             (Err(err), [command]) if is_refused(&err) => {
-                tracing::warn!(%err, uid = command.routing_id, "a conversation cannot be made")
+                tracing::warn!(%err, uid = command.routing_id, "cannot create a conversation")
             }
             (Err(err), commands) if is_refused(&err) => {
                 let (first, rest) = commands.split_at(commands.len() / 2);

@@ -148,7 +148,7 @@ impl<C: ClusterClient> RebuildJob<C> {
         self.set_markers(&finished, true).await?;
         let progress = self.progress();
         if progress.rows > 0 {
-            tracing::info!(channels = progress.channels, rows = progress.rows, "missing conversations are made");
+            tracing::info!(channels = progress.channels, rows = progress.rows, "missing conversations were created");
         }
         Ok(())
     }

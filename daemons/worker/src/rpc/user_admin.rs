@@ -98,7 +98,7 @@ impl UserAdminService {
         let waits: Vec<_> = self.channels.addrs().into_iter().map(push).collect();
         let all = futures_util::future::join_all(waits);
         if tokio::time::timeout(RULES_NOTIFY_TIMEOUT, all).await.is_err() {
-            tracing::warn!(uid, "not every channel worker has heard of changed rules in time");
+            tracing::warn!(uid, "not every channel worker has acknowledged the changed rules in time");
         }
     }
 }

@@ -116,13 +116,13 @@ impl PoolHandler for UserPool {
             Control::Invalidate(uid, flags, reply) => {
                 self.users.invalidate(&uid, &flags);
                 if reply.send(()).is_err() {
-                    tracing::debug!("the caller has given up");
+                    tracing::debug!("the caller no longer waits");
                 }
             }
             Control::InvalidateAll(reply) => {
                 self.users.invalidate_all();
                 if reply.send(()).is_err() {
-                    tracing::debug!("the caller has given up");
+                    tracing::debug!("the caller no longer waits");
                 }
             }
             Control::Kick(uid, flags, action) => self.users.kick_devices(&uid, &flags, action, now, &mut self.links),

@@ -82,9 +82,10 @@ pub(super) fn find_full_backup(path: &Path) -> Result<Backup, Failure> {
         Ok(Some(_)) => Err(usage_failure(format!(
             "{display_path} is an incremental backup: name the full backup that it is based on"
         ))),
-        Ok(None) => {
-            Err(Failure::new(Exit::Incomplete, format!("{display_path} is cut or damaged: make a new full backup")))
-        }
+        Ok(None) => Err(Failure::new(
+            Exit::Incomplete,
+            format!("{display_path} is truncated or damaged: make a new full backup"),
+        )),
         Err(ReadError::Read { source, .. }) => Err(io_failure(path, &source)),
         Err(err) => Err(usage_failure(format!("{display_path}: {err}"))),
     }
@@ -104,8 +105,11 @@ pub(super) fn remove_partial_files(folder: &Path) -> io::Result<()> {
 /// are left. Returns the deleted backups.
 pub(super) fn prune(folder: &Path, newest: &Path, keep: Option<u32>) -> Result<Vec<PathBuf>, Failure> {
     let delete_failure = |path: &Path, err: &io::Error| {
-        let text =
-            format!("{} is whole, but an older one could not be deleted: {}: {err}", newest.display(), path.display());
+        let text = format!(
+            "{} is complete, but an older one could not be deleted: {}: {err}",
+            newest.display(),
+            path.display()
+        );
         Failure::new(Exit::Incomplete, text)
     };
     remove_partial_files(folder).map_err(|err| delete_failure(folder, &err))?;

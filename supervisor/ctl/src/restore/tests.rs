@@ -190,7 +190,7 @@ fn failed_restore_cleans_up_and_can_be_retried() {
     fs::write(&truncated, &text[..text.len() - 3_000]).unwrap();
     let paths = target_paths(&node);
     let failure = run_restore(&truncated, None, &paths, false).unwrap_err();
-    assert!(failure.code == Exit::Incomplete.code() && failure.message.contains("cut"), "{failure}");
+    assert!(failure.code == Exit::Incomplete.code() && failure.message.contains("truncated"), "{failure}");
     assert!(!node.exists());
     let interrupted = restore(
         BackupInputs::open(&file, None).unwrap(),
@@ -331,7 +331,7 @@ fn check_works_without_target_folder() {
     assert_eq!(run_check(&file).unwrap(), Exit::Success);
     assert!(
         describe_backup("a", &manifest, Output::Table)
-            .starts_with("a is whole: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z")
+            .starts_with("a is intact: 0K, all that node 0 had at 2023-11-14 22:13:20.123Z")
     );
     fs::write(&other, "text").unwrap();
     assert_eq!(

@@ -92,9 +92,10 @@ fn to_instance_status(properties: &BTreeMap<&str, &str>, now_us: u64) -> Option<
             (State::Starting, if status_text.is_empty() { "not ready yet".to_owned() } else { status_text.to_owned() })
         }
         ("deactivating", _) => (State::Draining, "stopping".to_owned()),
-        ("failed", _) => {
-            (State::Failed, format!("{}; systemd gave it up: systemctl status {}", text("Result"), text("Id")))
-        }
+        ("failed", _) => (
+            State::Failed,
+            format!("{}; systemd no longer restarts it: systemctl status {}", text("Result"), text("Id")),
+        ),
         _ => (State::Down, "not running".to_owned()),
     };
     let pid = u32::try_from(number("MainPID")).unwrap_or(0);

@@ -117,14 +117,14 @@ fn advice_lines(endpoint: &pb::Endpoint, now_ms: u64) -> Vec<String> {
             } else {
                 String::new()
             };
-            text.push(format!("\n{name} takes nothing{error_suffix}"));
+            text.push(format!("\n{name} accepts no events{error_suffix}"));
             let hint = if endpoint.gone { "" } else { "; you need not do anything here" };
             text.push(format!("  Messages wait{retention} and are sent in order when it is back{hint}."));
             text.push(format!("  Is it back?                         wkctl webhook test {name}"));
             text.push(format!("  Skip the waiting messages:          wkctl webhook skip {name}"));
         }
         EndpointState::Slow if !endpoint.error.is_empty() => {
-            text.push(format!("\n{name} takes events, but not each of them{error_suffix}"));
+            text.push(format!("\n{name} accepts some events and refuses others{error_suffix}"));
             text.push(
                 "  What it refuses is sent again, alone. If others succeed meanwhile, it becomes a dead letter."
                     .to_owned(),
@@ -195,9 +195,9 @@ pub(crate) fn sanitize(text: &str) -> String {
 pub(super) fn format_test_result(name: &str, reply: &pb::TestReply) -> String {
     let (took, error) = (format_duration(reply.took_ms), sanitize(&reply.error));
     match reply.taken {
-        true if error.is_empty() => format!("{name} took it in {took}"),
-        true => format!("{name} took it in {took}, but not for all: {error}"),
-        false => format!("{name} did not take it ({took}): {error}"),
+        true if error.is_empty() => format!("{name} accepted it in {took}"),
+        true => format!("{name} accepted it in {took}, but not for all: {error}"),
+        false => format!("{name} did not accept it ({took}): {error}"),
     }
 }
 
@@ -211,7 +211,7 @@ pub(super) fn format_skip_result(name: &str, reply: &pb::SkipReply, now_ms: u64)
         (0, notices) => pluralize(notices, "notice"),
         (messages, notices) => format!("{} and {}", pluralize(messages, "message"), pluralize(notices, "notice")),
     };
-    let mut text = format!("{counts} were passed over; {name} gets what comes from now on");
+    let mut text = format!("{counts} were skipped; {name} gets new events from now on");
     if messages > 0 {
         let age_minutes = now_ms.saturating_sub(reply.oldest_ms).div_ceil(60_000).max(1);
         text.push_str(&format!(
@@ -240,13 +240,13 @@ pub(super) fn format_retry_result(name: &str, total: &pb::RetryDeadReply) -> Str
     let deleted_text = if total.gone > 0 { format!(", {} had been deleted", total.gone) } else { String::new() };
     match total {
         total if total.down => {
-            format!("{} taken, then {name} took nothing more: {error}; the others are kept", total.taken)
+            format!("{} accepted, then {name} accepted no more: {error}; the others are kept", total.taken)
         }
         total if total.refused > 0 => {
-            format!("{} taken{deleted_text}, {} refused again: {error}", total.taken, total.refused)
+            format!("{} accepted{deleted_text}, {} refused again: {error}", total.taken, total.refused)
         }
         total if total.taken + total.gone == 0 => format!("{name} has no dead letters"),
-        total => format!("{} taken{deleted_text}; none is left", total.taken),
+        total => format!("{} accepted{deleted_text}; none is left", total.taken),
     }
 }
 
@@ -347,7 +347,7 @@ fn describe_notice(body: &[u8]) -> Option<String> {
             || "users".to_owned(),
             |offline_users| pluralize(u64::try_from(offline_users).unwrap_or(0), "user"),
         );
-        format!("{message} of channel {channel} (type {kind}), for {offline_users} not there")
+        format!("{message} of channel {channel} (type {kind}), for {offline_users} offline")
     };
     Some(if others == 0 { text } else { format!("{text}, and {others} more") })
 }
@@ -395,7 +395,7 @@ mod tests {
         assert!(lines[1].starts_with("default   ok"), "{text}");
         assert!(lines[2].starts_with("crm       down 3h0m  12345 (2h0m)"), "{text}");
         for expected in [
-            "crm takes nothing: backend answered 503 [2J",
+            "crm accepts no events: backend answered 503 [2J",
             "wait for 7d0h",
             "webhook test crm",
             "webhook skip crm",
@@ -418,7 +418,7 @@ mod tests {
         assert!(
             text.contains("5 messages + 5 notices  0")
                 && text.contains("10 notices ")
-                && text.contains("not each of them: backend answered 400"),
+                && text.contains("refuses others: backend answered 400"),
             "{text}"
         );
         let text = render_table(&[down_endpoint()], NOW_MS, Paint::default());
@@ -468,10 +468,10 @@ mod tests {
             dead_letter_row(&cluster::DeadLetter { what: Some(What::Body(text.into())), ..body.clone() })[2].clone()
         };
         let offline = r#"{"message_seq":8,"channel_id":"g1","channel_type":2,"to_uids":["ann","ben"]}"#;
-        assert_eq!(describe(offline), "message 8 of channel g1 (type 2), for 2 users not there");
+        assert_eq!(describe(offline), "message 8 of channel g1 (type 2), for 2 users offline");
         assert_eq!(
             describe(&format!("[{offline},{offline},{offline}]")),
-            "message 8 of channel g1 (type 2), for 2 users not there, and 2 more"
+            "message 8 of channel g1 (type 2), for 2 users offline, and 2 more"
         );
         assert_eq!(describe(r#"["a-b-0-1-7-1-1"]"#), "a-b came (app)");
     }
@@ -485,9 +485,9 @@ mod tests {
             error: "no".into(),
             ..Default::default()
         };
-        assert_eq!(format_retry_result("crm", &totals(3, 0, false)), "3 taken; none is left");
-        assert_eq!(format_retry_result("crm", &totals(3, 1, false)), "3 taken, 1 refused again: no");
-        assert!(format_retry_result("crm", &totals(3, 0, true)).contains("took nothing more: no"));
+        assert_eq!(format_retry_result("crm", &totals(3, 0, false)), "3 accepted; none is left");
+        assert_eq!(format_retry_result("crm", &totals(3, 1, false)), "3 accepted, 1 refused again: no");
+        assert!(format_retry_result("crm", &totals(3, 0, true)).contains("accepted no more: no"));
         let skip = |waiting, notices| {
             format_skip_result("crm", &pb::SkipReply { waiting, notices, oldest_ms: NOW_MS - HOUR_MS }, NOW_MS)
         };
@@ -503,6 +503,6 @@ mod tests {
             format_replay_result("crm", 5_000, &pb::ReplayReply { from_ms: 9_000 }).contains("older ones are not kept")
         );
         let refused = pb::TestReply { error: "backend answered 401".into(), took_ms: 12, ..Default::default() };
-        assert_eq!(format_test_result("crm", &refused), "crm did not take it (12ms): backend answered 401");
+        assert_eq!(format_test_result("crm", &refused), "crm did not accept it (12ms): backend answered 401");
     }
 }

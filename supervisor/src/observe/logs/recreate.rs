@@ -60,8 +60,9 @@ impl FolderWatcher {
     /// Watches a folder. If the kernel does not support this, changes are never reported.
     pub(super) fn watch(path: &Path) -> Self {
         let inotify_fd = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK);
-        let inotify_fd =
-            inotify_fd.inspect_err(|err| tracing::info!(%err, "logs that are moved away are noticed later")).ok();
+        let inotify_fd = inotify_fd
+            .inspect_err(|err| tracing::info!(%err, "inotify is not available: moved logs are noticed later"))
+            .ok();
         let watcher = Self { path: path.to_path_buf(), inotify_fd };
         watcher.rewatch();
         watcher
@@ -116,7 +117,7 @@ pub(super) fn recreate_log(writer: &LogWriter) -> io::Result<()> {
         Some(socket) => send_log_fd(&log, socket),
         None => {
             rustix::stdio::dup2_stderr(&log)?;
-            tracing::info!("the log goes on here: its file was removed or moved away");
+            tracing::info!("the log continues here: its file was removed or moved away");
             Ok(())
         }
     }

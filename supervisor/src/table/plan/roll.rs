@@ -105,7 +105,7 @@ impl ProcessTable {
                 builder.add_verified_step(format!("add {extra}"), extra, daemon, "");
             }
             let has_surged = !pool.is_empty();
-            let mut reason = if extra.is_some() { "shares have moved to it" } else { "" };
+            let mut reason = if extra.is_some() { "buckets have moved to it" } else { "" };
             for batch in pool.chunks(request.batch_size()) {
                 let instances = join_names(batch.iter().copied());
                 builder.add_verified_step(
@@ -116,7 +116,7 @@ impl ProcessTable {
                 );
             }
             if let Some(extra) = extra.filter(|_| has_surged) {
-                builder.add_step(format!("drain {extra}"), "its share goes back first");
+                builder.add_step(format!("drain {extra}"), "its buckets move back first");
                 builder.precondition = format!("{extra} gone");
             }
         }

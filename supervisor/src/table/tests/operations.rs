@@ -35,7 +35,7 @@ fn row_63_start_queues_behind_stop_or_is_refused() {
     sim.begin(OpKind::Stop, &[], Flags::default()).unwrap();
     let refusal = sim.begin(OpKind::Start, &[], Flags { no_wait: true, ..Flags::default() }).unwrap_err();
     assert_eq!(refusal.code(), 75);
-    assert!(refusal.message.contains("(stop) is under way"), "{refusal}");
+    assert!(refusal.message.contains("(stop) is in progress"), "{refusal}");
     let id = sim.begin(OpKind::Start, &[], Flags::default()).unwrap();
     assert_eq!(
         (queued_count(&sim), sim.begin(OpKind::Start, &[], Flags::default())),
@@ -124,7 +124,7 @@ fn row_67_canary_stops_early_and_prints_next_command() {
     sim.advance_ms(3_000);
     assert_eq!(
         (sim.last_result().code(), sim.last_result().message.as_str()),
-        (0, "canary: rolled 2; to go on: wkctl roll worker.channel@2 worker.channel@3")
+        (0, "canary: rolled 2; to continue: wkctl roll worker.channel@2 worker.channel@3")
     );
     assert_eq!(sim.live[&slot(CHANNEL, 3)], 1);
 }

@@ -136,5 +136,5 @@ fn predicts_whether_clients_are_disconnected() {
     assert!(reason(&sim, OpKind::Restart, &[], default_flags(), "a").contains("stops"), "the whole node");
     assert_eq!(reason(&sim, OpKind::Restart, &["api"], Flags { now: true, ..default_flags() }, "b"), "");
     sim.send_event(slot0(Daemon::Gateway), ProcessEvent::Activated(ActivateReply::default()));
-    assert!(reason(&sim, OpKind::Roll, &[], default_flags(), "a").contains("cannot hand them over"));
+    assert!(reason(&sim, OpKind::Roll, &[], default_flags(), "a").contains("does not support reexec"));
 }

@@ -85,7 +85,7 @@ fn failed_surge_slot_stops_roll_before_any_replacement() {
     assert_eq!(sim.last_result().code(), 8);
     let message = &sim.last_result().message;
     assert!(message.contains("worker.channel@2 failed: cannot execute"), "{message}");
-    assert!(message.contains("to go on: wkctl roll worker.channel@0 worker.channel@1 --surge 1"), "{message}");
+    assert!(message.contains("to continue: wkctl roll worker.channel@0 worker.channel@1 --surge 1"), "{message}");
     assert!(message.ends_with("the added worker.channel@2 is removed"), "{message}");
     assert_eq!(sim.generations(), [1, 1]);
     sim.assert_settled(2);
@@ -224,9 +224,9 @@ fn plan_lists_surge_steps() {
     let steps: Vec<(&str, &str)> = plan.steps.iter().map(|s| (s.action.as_str(), s.because.as_str())).collect();
     let expected = [
         ("add worker.channel@2", "first"),
-        ("replace worker.channel@0", "worker.channel@2 ready for 2s; shares have moved to it"),
+        ("replace worker.channel@0", "worker.channel@2 ready for 2s; buckets have moved to it"),
         ("replace worker.channel@1", "worker.channel@0 ready for 2s"),
-        ("drain worker.channel@2", "worker.channel@1 ready for 2s; its share goes back first"),
+        ("drain worker.channel@2", "worker.channel@1 ready for 2s; its buckets move back first"),
     ];
     assert_eq!(steps, expected);
     assert_eq!(

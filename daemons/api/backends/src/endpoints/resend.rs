@@ -40,8 +40,7 @@ impl Resender for DeadLetterResender<'_> {
             }
             Some(What::Passed(_)) | None => {
                 return Ok(ResendOutcome::Refused(
-                    "these messages were passed over together: your backend can read them with /channel/messagesync"
-                        .into(),
+                    "these messages were skipped together: your backend can read them with /channel/messagesync".into(),
                 ));
             }
         };

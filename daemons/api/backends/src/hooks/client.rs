@@ -139,7 +139,7 @@ impl HookClient {
         if let Some(suppressed) = FAILURE_LOG_LIMIT.check() {
             let cause = std::error::Error::source(fault).map(ToString::to_string);
             tracing::warn!(%fault, cause, messages, suppressed,
-                "hooks.beforeSend gave no usable answer: hooks.beforeSend.onTimeout decides");
+                "hooks.beforeSend gave no usable response: hooks.beforeSend.onTimeout decides");
         }
     }
 }

@@ -281,7 +281,7 @@ impl Endpoints for RunningWebhooks {
         }
         let start = |registered, from_ms| start_replay(&self.ctx, &running.endpoint, registered, from_ms, &self.scope);
         let from_ms = running.replay.begin(from_ms, start).await?;
-        tracing::info!(endpoint = name, from_ms, "messages are sent once more");
+        tracing::info!(endpoint = name, from_ms, "replaying messages");
         Ok(pb::ReplayReply { from_ms })
     }
 }

@@ -189,7 +189,7 @@ mod tests {
         };
         let row = |action: &str, translated: &str| (action.to_owned(), translated.to_owned());
         assert_eq!(
-            translated("reload", CommandKind::Unspecified, "3 keys hold at once; pending restart: gateway"),
+            translated("reload", CommandKind::Unspecified, "3 keys apply at once; pending restart: gateway"),
             row("重新读取配置", "3 项配置已生效；等待重启：gateway")
         );
         assert_eq!(

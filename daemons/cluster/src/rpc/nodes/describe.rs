@@ -22,9 +22,9 @@ fn snapshot_percent(peer_state: &State, local_state: &State) -> u64 {
 /// Missing connections between a member and node `local_id`.
 pub(super) fn connection_problems(member: &Member, peer: &PeerStatus, local_id: NodeId) -> Vec<String> {
     let outbound = (!peer.connect_error.is_empty())
-        .then(|| format!("is not reached at {}: {}", member.address, peer.connect_error));
+        .then(|| format!("is unreachable at {}: {}", member.address, peer.connect_error));
     let inbound = peer.last_state.as_ref().and_then(|reported| reported.unreached.get(&u32::from(local_id.0)));
-    outbound.into_iter().chain(inbound.map(|reason| format!("does not reach node {local_id}: {reason}"))).collect()
+    outbound.into_iter().chain(inbound.map(|reason| format!("cannot reach node {local_id}: {reason}"))).collect()
 }
 
 /// Other problems of a member that do not go away by themselves.
@@ -99,9 +99,9 @@ pub(super) fn node_state(
     let is_synced = member.is_synced && groups_without_vote == 0 && reported.groups_lacking == 0;
     if !is_synced && blockers.is_empty() {
         blockers.push(if member.is_synced {
-            "gets its votes".to_owned()
+            "is becoming a voter".to_owned()
         } else {
-            format!("gets its copies: {} %", snapshot_percent(&reported, local_state))
+            format!("is syncing its replicas: {} %", snapshot_percent(&reported, local_state))
         });
     }
     pb::NodeState {
@@ -180,19 +180,19 @@ mod tests {
             (half_synced.behind, half_synced.groups_missing, half_synced.groups, half_synced.silent_ms),
             (35, 1, 3, Some(80))
         );
-        assert_eq!(half_synced.waits_for, ["gets its copies: 40 %"]);
+        assert_eq!(half_synced.waits_for, ["is syncing its replicas: 40 %"]);
         let partitioned =
             State { unreached: HashMap::from([(1, "connection refused".to_owned())]), ..State::default() };
         let partitioned =
             PeerStatus { clock_offset_ms: -9_000, connect_error: "no answer".into(), ..status(partitioned) };
         let non_voter = describe(&Member { is_synced: true, ..member.clone() }, 2, &status(State::default()));
-        assert!(!non_voter.whole && non_voter.waits_for == ["gets its votes"]);
+        assert!(!non_voter.whole && non_voter.waits_for == ["is becoming a voter"]);
         let partitioned = describe(&Member { is_synced: true, ..member.clone() }, 0, &partitioned);
         assert_eq!(
             partitioned.waits_for,
             [
-                "is not reached at 10.0.0.2:11110: no answer",
-                "does not reach node 1: connection refused",
+                "is unreachable at 10.0.0.2:11110: no answer",
+                "cannot reach node 1: connection refused",
                 "its clock is wrong, or ours: set both by NTP"
             ]
         );

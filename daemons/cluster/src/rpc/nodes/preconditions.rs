@@ -36,8 +36,8 @@ pub(super) fn quorum_blocker(group_voters: &[Vec<NodeId>], is_reachable: impl Fn
     let voters = voters_without_quorum(group_voters, &is_reachable)?;
     let unreachable: Vec<String> = voters.iter().filter(|id| !is_reachable(**id)).map(NodeId::to_string).collect();
     Some(format!(
-        "too few nodes are there to change anything: of the {} that decide these are away: {}. Bring them back. If \
-         they are lost for good: `wkctl backup` on a node that is left, then `wkctl restore` on a new machine",
+        "no majority to change anything: of the {} voters, these are unreachable: {}. Bring them back. If they are \
+         lost for good: `wkctl backup` on a node that is left, then `wkctl restore` on a new machine",
         voters.len(),
         unreachable.join(", ")
     ))
@@ -57,7 +57,7 @@ pub(super) fn removal_blocker(
     Some(match unreachable {
         Some(unreachable) => format!(
             "nothing would be stored any more without node {id}, because node {unreachable} is away: bring that one \
-             back, or take it out first with `wkctl nodes remove {unreachable}`"
+             back, or remove it first with `wkctl nodes remove {unreachable}`"
         ),
         None => {
             format!(
@@ -76,11 +76,15 @@ pub(super) fn failover_blocker(members: &Members, is_reachable: impl Fn(NodeId) 
         let id = other.id;
         match (is_reachable(id), other.drained) {
             (true, false) => return None,
-            (true, true) => reasons.push(format!("node {id} is not to, until `wkctl nodes resume {id}`")),
+            (true, true) => reasons.push(format!("node {id} is drained until `wkctl nodes resume {id}`")),
             (false, _) => reasons.push(format!("node {id} is away")),
         }
     }
-    Some(if reasons.is_empty() { "it takes three nodes with whole copies".to_owned() } else { reasons.join("; ") })
+    Some(if reasons.is_empty() {
+        "a failover needs three nodes whose replicas are in sync".to_owned()
+    } else {
+        reasons.join("; ")
+    })
 }
 
 /// First member that is not reachable. The program version of such a member is unknown.
@@ -150,9 +154,12 @@ mod tests {
         let reason = failover_blocker(&members, |id| id == five).unwrap();
         assert_eq!(
             reason,
-            "node 2 is away; node 3 is away; node 4 is away; node 5 is not to, until `wkctl nodes resume 5`"
+            "node 2 is away; node 3 is away; node 4 is away; node 5 is drained until `wkctl nodes resume 5`"
         );
-        assert_eq!(failover_blocker(&Members::default(), |_| true).unwrap(), "it takes three nodes with whole copies");
+        assert_eq!(
+            failover_blocker(&Members::default(), |_| true).unwrap(),
+            "a failover needs three nodes whose replicas are in sync"
+        );
         assert!(members.apply(MemberChange::Leave(five)) && members.apply(MemberChange::Leave(four)));
         assert!(removal_blocker(&members, three, &all, |_| true).unwrap().contains("try again"));
         assert_eq!(quorum_blocker(&few, |id| id != two), None);

@@ -55,9 +55,9 @@ impl DataDb {
         };
         let mb = |bytes: u64| bytes >> 20;
         let reason = format!(
-            "the disk of {} has no room for its copies: after {} MB were received, {} MB were free, but {} MB must be \
-             free, including storage.diskReserve. Delete or move files, or enlarge the disk. The copy is retried every \
-             {} minutes",
+            "the disk of {} has no space for its replicas: after {} MB were received, {} MB were free, but {} MB must \
+             be free, including storage.diskReserve. Delete or move files, or enlarge the disk. The snapshot is \
+             retried every {} minutes",
             disk_space.folder.display(),
             mb(self.inner.staged_bytes.load(Ordering::Relaxed)),
             mb(disk_space.free_bytes),

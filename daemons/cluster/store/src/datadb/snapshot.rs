@@ -91,7 +91,7 @@ impl Drop for StagingFolder {
 /// Removes a folder. If this fails, the next start tries again.
 fn remove_folder(folder: &Path) {
     if let Err(err) = fs::remove_dir_all(folder) {
-        tracing::warn!(folder = %folder.display(), %err, "files of a copy were not removed");
+        tracing::warn!(folder = %folder.display(), %err, "files of a snapshot were not removed");
     }
 }
 
@@ -156,7 +156,7 @@ fn decode_rows(mut frame: &[u8]) -> impl Iterator<Item = Result<Row<'_>, StoreEr
 }
 
 fn malformed_error() -> StoreError {
-    StoreError::Malformed { what: "copy of a group" }
+    StoreError::Malformed { what: "snapshot of a group" }
 }
 
 /// Number of a column family in a snapshot. It must not change, because the two nodes may run different programs.
@@ -309,10 +309,10 @@ impl GroupRows {
         let folder = db.path().join(std::str::from_utf8(folder).map_err(|_| malformed_error())?);
         if !folder.is_dir() {
             return Err(StoreError::Read(
-                io::Error::other(format!("folder {} with the copy of a group is missing", folder.display())).into(),
+                io::Error::other(format!("folder {} with the snapshot of a group is missing", folder.display())).into(),
             ));
         }
-        tracing::info!(group = group.0, "resuming the installation of a copy of a group");
+        tracing::info!(group = group.0, "resuming the installation of a snapshot of a group");
         db.write(&self.delete_all_batch()?)?;
         db.flush()?;
         self.ingest_tables(&folder, inline_rows, applied_record)

@@ -243,7 +243,7 @@ impl Feed {
             seq,
             attempts,
             reason,
-            "a message is a dead letter: others are taken"
+            "a message became a dead letter, because the others are accepted"
         );
         self.shared.consumer.on_dead_lettered(1);
         self.adjust_pending(-1);

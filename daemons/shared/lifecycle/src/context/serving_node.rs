@@ -148,7 +148,7 @@ impl Context {
         let mut last_lease = self.inner.last_lease.lock();
         match ServingLease::try_read(self.runtime_dir()) {
             Ok(lease) => *last_lease = lease,
-            Err(err) => tracing::debug!(%err, "cannot read the note about the home node: retrying soon"),
+            Err(err) => tracing::debug!(%err, "cannot read the lease of the serving node: retrying soon"),
         }
         last_lease.clone()
     }
@@ -211,11 +211,11 @@ impl Context {
                         "ready: waits for a majority of the nodes".to_owned()
                     }
                     other if self.instance().daemon == Daemon::Gateway => {
-                        format!("ready: takes no clients, because node {other} is not heard")
+                        format!("ready: takes no clients, because node {other} is unreachable")
                     }
-                    other => format!("ready: keeps a copy, node {other} serves"),
+                    other => format!("ready: follower, node {other} is the serving node"),
                 };
-                tracing::info!(text, "there is nothing to do here now");
+                tracing::info!(text, "entering standby");
                 self.set_status(&text);
                 reported_node = Some(lease.serving_node);
             }
@@ -223,7 +223,7 @@ impl Context {
                 return false;
             }
         }
-        tracing::info!("there is work here from now on");
+        tracing::info!("leaving standby");
         self.set_status(unit_status::READY);
         true
     }

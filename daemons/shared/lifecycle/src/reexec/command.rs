@@ -77,7 +77,7 @@ impl Context {
         let pb::ReexecRequest { program, config, number: reexec_number } = request;
         let commands = self.inner.reexec_commands.lock().clone();
         let Some((formats, commands)) = commands.filter(|_| self.inner.reexec_state.named_fds.lock().is_some()) else {
-            return restart_reply("it cannot hand its work over");
+            return restart_reply("it does not support reexec");
         };
         if let Some(changed_settings) = changed_fixed_settings(self.config(), &config, self.instance().daemon) {
             return restart_reply(format!("only a new process gets {changed_settings}"));
@@ -90,7 +90,7 @@ impl Context {
         let (reply_tx, reply_rx) = oneshot::channel();
         let command = ReexecCommand { program, config, reexec_number, format, reply_tx };
         if commands.try_send(command).is_err() {
-            return restart_reply("it is handing over already, or stopping");
+            return restart_reply("it is already in a reexec, or stopping");
         }
         reply_rx.await.unwrap_or_else(|_| restart_reply("it is stopping"))
     }

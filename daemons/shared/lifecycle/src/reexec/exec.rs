@@ -49,7 +49,7 @@ impl ReexecState {
             }
         };
         if let Err(err) = std::thread::Builder::new().name("takeover".into()).spawn(watchdog) {
-            tracing::warn!(%err, "the handover has no timeout: cannot start its thread");
+            tracing::warn!(%err, "the reexec has no timeout: cannot start its thread");
         }
         state
     }

@@ -58,13 +58,13 @@ fn evaluate(output: &Output, formats: &RangeInclusive<u32>) -> Result<u32, pb::R
     match format_max {
         // A program without support for trial runs rejects the argument.
         None if output.status.code() == Some(Exit::Usage.code().into()) => {
-            Err(restart_reply("a program of that release cannot take clients over"))
+            Err(restart_reply("a program of that release does not support reexec"))
         }
         Some(newest) if newest < *formats.start() || format_min > *formats.end() => {
             let age = if newest < *formats.start() { "old" } else { "new" };
             let reason = format!(
-                "the program is too {age} to take clients over from this one: install a release between them first; \
-                 `wkctl restart gateway --fast` starts it all the same, and clients connect again"
+                "the program is too {age} for a reexec from this one: install a release between them first; `wkctl \
+                 restart gateway --fast` starts it all the same, and clients connect again"
             );
             Err(pb::ReexecReply { why: reason, restart: false })
         }

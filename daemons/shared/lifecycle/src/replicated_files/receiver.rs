@@ -91,7 +91,7 @@ impl FileReceiver {
             // Cancel-safe: each part of a file is written completely or not at all.
             tokio::select! {
                 result = self.follow_source(&source.1, &mut backoff) => if let Err(err) = result {
-                    tracing::debug!(%err, "replication of files from the home node failed: retrying soon");
+                    tracing::debug!(%err, "replication of files from the serving node failed: retrying soon");
                     if err.raw_os_error().is_some() && let Some(suppressed) = warn_limit.check() {
                         tracing::warn!(
                             %err, folder = %self.files.folder.display(), suppressed,

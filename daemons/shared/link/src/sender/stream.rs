@@ -46,7 +46,7 @@ pub(super) async fn run_link(shared: Arc<Shared>, link: Arc<Link>) {
             () = shared.stop.cancelled() => return,
         };
         if let Err(err) = result {
-            tracing::debug!(receiver = %shared.receiver_name(&link), place = %link.addr, incarnation = row.incarnation,
+            tracing::debug!(receiver = %shared.receiver_name(&link), addr = %link.addr, incarnation = row.incarnation,
                 %err, "link stream ended");
         }
         tokio::select! {
@@ -200,7 +200,7 @@ fn drop_unsupported(shared: &Shared, link: &Link, supported: Kinds) {
 /// disk cannot block the link. If this process ends before that, the item's original sender does not learn of the
 /// refusal and sends it again.
 fn spawn_quarantine(shared: &Arc<Shared>, link: &Link, item: PoisonedEntry) {
-    tracing::error!(receiver = %shared.receiver_name(link), place = %link.addr, kind = ?item.kind,
+    tracing::error!(receiver = %shared.receiver_name(link), addr = %link.addr, kind = ?item.kind,
         "item refused: it crashes its receiver");
     let token = if let Completion::Token(token) = item.completion { token } else { 0 };
     let poisoned_item =

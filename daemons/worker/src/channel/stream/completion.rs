@@ -72,7 +72,7 @@ pub async fn complete_message(
     match write_text(cluster, stream_end).await {
         Err(err) if !err.is_retryable() && err.code() != Code::DiskFull => {
             tracing::warn!(%err, client_msg_no = stream_end.stream.client_msg_no,
-                "message of a stream keeps its first text");
+                "cannot store the final text of a stream: its message keeps the initial text");
             Ok(None)
         }
         result => result,

@@ -127,7 +127,7 @@ impl NoticeQueue {
                         event,
                         attempts,
                         reason,
-                        "an event became a dead letter: others are accepted"
+                        "an event became a dead letter, because the backend accepts the others"
                     );
                     self.finish(vec![unit]);
                 }
@@ -227,7 +227,7 @@ impl NoticeQueue {
             let endpoint = self.endpoint.name();
             let event = self.event;
             let disk_is_short = self.store.is_disk_low();
-            tracing::warn!(endpoint, event, lost, disk_is_short, "the oldest events that waited are dropped");
+            tracing::warn!(endpoint, event, lost, disk_is_short, "the oldest waiting events were dropped");
         }
     }
 

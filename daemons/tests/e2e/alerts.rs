@@ -109,9 +109,7 @@ async fn dead_letter_raises_alert_without_message_content() -> anyhow::Result<()
             sink.wait_events(ALERT_EVENT, |events| alert_count(events, "began", "dead letters default") > 0).await?;
         let text = events.iter().filter_map(|event| event["text"].as_str()).collect::<String>();
         anyhow::ensure!(
-            text.contains("Webhook default: your backend never took")
-                && !text.contains("secret")
-                && !text.contains("ann"),
+            text.contains("Webhook default has dead letters") && !text.contains("secret") && !text.contains("ann"),
             "{text}"
         );
         Ok(())

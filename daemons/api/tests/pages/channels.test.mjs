@@ -25,7 +25,7 @@ test('a channel is found, read page by page, and uncovered', async (t) => {
 
   await page.getByRole('button', { name: 'Show texts' }).click();
   await page.getByText('secret 25').waitFor();
-  await until(async () => (await node.wkctl('logs', 'api')).includes('read the texts of team'), 'the look is recorded');
+  await until(async () => (await node.wkctl('logs', 'api')).includes('viewed the message texts of team'), 'the look is recorded');
   await page.getByRole('link', { name: 'Older messages' }).click();
   await page.getByText('secret 5', { exact: true }).waitFor();
   await counts(page.locator('.said'), 5);
@@ -34,12 +34,12 @@ test('a channel is found, read page by page, and uncovered', async (t) => {
   assert.equal(await other.getByText('secret').count(), 0);
 
   await page.getByRole('link', { name: 'Next 20' }).click();
-  await page.getByRole('link', { name: 'Back to the first' }).waitFor();
+  await page.getByRole('link', { name: 'First page' }).waitFor();
 });
 
 test('who may look is not always one who may read', async (t) => {
   const page = await visit(t, node, '/web/channels/2/team', { as: 'clerk' });
-  await page.getByText('Your account may not read what users write.').waitFor();
+  await page.getByText('Your account may not read message texts.').waitFor();
   assert.equal(await page.getByRole('button', { name: 'Show texts' }).count(), 0);
   const login = await fetch(`http://${node.manager}/manager/login`, { method: 'POST', body: JSON.stringify({ username: 'clerk', password: 'clerk' }) });
   const headers = { Authorization: `Bearer ${(await login.json()).token}` };
@@ -56,10 +56,10 @@ test('beside each member stands what he has read, for backends too', async (t) =
   const page = await visit(t, node, '/web/channels/2/team'), first = page.locator('aside li').first();
   await first.getByText('read up to 21 of 25').waitFor();
   await first.getByText('offline').waitFor();
-  await page.getByLabel('Go to a name').fill('user7');
+  await page.getByLabel('Find a member').fill('user7');
   await page.keyboard.press('Enter');
   await first.getByRole('link', { name: 'user7', exact: true }).waitFor();
-  await page.getByRole('link', { name: 'Back to the first' }).click();
+  await page.getByRole('link', { name: 'First page' }).click();
   await first.getByRole('link', { name: 'user0', exact: true }).waitFor();
 
   await page.getByRole('link', { name: 'Next 20' }).click();
@@ -94,17 +94,17 @@ test('an operator writes, bans and deletes; who may only look does not', async (
   await page.getByText('26 messages').waitFor();
 
   await page.getByRole('link', { name: 'Ban…' }).click();
-  await page.getByLabel('For how long').selectOption('24 hours');
+  await page.getByLabel('Duration').selectOption('24 hours');
   await page.getByLabel('Reason').fill('spam');
   await page.getByRole('button', { name: 'Ban' }).click();
   await page.getByRole('heading', { name: 'team is banned: nobody can write' }).waitFor();
-  await page.getByText(/banned until .*, 2[34] h left, because: spam \(by ann\)/).waitFor();
+  await page.getByText(/banned until .*, 2[34] h left, reason: spam \(by ann\)/).waitFor();
   await page.goto(`http://${node.manager}/web/users?view=barred`);
   const line = page.getByRole('listitem').filter({ hasText: 'team' });
   await line.getByText('spam').waitFor();
   await line.getByRole('link', { name: 'Lift…' }).click();
-  await page.getByRole('button', { name: 'Lift the ban' }).click();
-  await page.getByText('team is not banned any more.').waitFor();
+  await page.getByRole('button', { name: 'Unban' }).click();
+  await page.getByText('team is no longer banned.').waitFor();
 
   await page.getByRole('link', { name: 'Delete messages…' }).click();
   await page.selectOption('[name="days"]', 'all');
@@ -117,7 +117,7 @@ test('an operator writes, bans and deletes; who may only look does not', async (
   await page.fill('[name="word"]', 'team');
   await page.getByRole('button', { name: 'Delete messages' }).click();
   await page.getByText('26 messages deleted').waitFor();
-  await page.getByText('Nothing was written here yet.').waitFor();
+  await page.getByText('No messages yet.').waitFor();
 
   const guest = await visit(t, node, '/web/channels/2/team?ask=delete', { as: 'guest' });
   assert.equal(await guest.locator('#main .btn.danger, dialog').count(), 0);
@@ -145,7 +145,7 @@ test('a new channel with any name can be used', async (t) => {
 test('the page goes on by itself when storage is back', async (t) => {
   const page = await visit(t, node, '/web/channels/2/team', { expects: /Failed to load resource/ });
   await node.wkctl('stop', 'cluster', '--force-alone');
-  await page.getByRole('heading', { name: 'Messages cannot be read for a moment' }).waitFor();
+  await page.getByRole('heading', { name: 'Messages are temporarily unavailable' }).waitFor();
   await node.wkctl('start', 'cluster');
   await page.getByRole('heading', { name: 'team' }).waitFor();
 });

@@ -10,7 +10,7 @@ after(async () => { await closeBrowser(); await node?.stop(); });
 
 test('a node alone says how a backup is made, and has details for those who want them', async (t) => {
   const page = await visit(t, node, '/web/cluster');
-  await shows(page, page.getByRole('heading', { name: 'One node: there is no second copy' }));
+  await shows(page, page.getByRole('heading', { name: 'Single node: data is not replicated' }));
   await shows(page, page.locator('pre', { hasText: 'wkctl backup' }));
   await shows(page, page.getByText('There is no backup yet'));
   const users = page.getByRole('cell', { name: 'Users, channels, conversations' });
@@ -22,7 +22,7 @@ test('a node alone says how a backup is made, and has details for those who want
 test('the page says when the daemon is away, and goes on by itself', async (t) => {
   const page = await visit(t, node, '/web/cluster');
   await node.wkctl('stop', 'cluster', '--force-alone');
-  await page.getByRole('heading', { name: 'not known now' }).waitFor();
+  await page.getByRole('heading', { name: 'state is unavailable' }).waitFor();
   await node.wkctl('start', 'cluster');
-  await page.getByRole('heading', { name: 'One node: there is no second copy' }).waitFor();
+  await page.getByRole('heading', { name: 'Single node: data is not replicated' }).waitFor();
 });

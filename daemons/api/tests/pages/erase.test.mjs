@@ -47,7 +47,7 @@ test('a person is erased by a question, and others keep what is theirs', async (
   const dialog = page.getByRole('dialog');
   await dialog.getByLabel('To confirm').fill('ann2');
   await dialog.getByRole('button', { name: 'Erase' }).click();
-  await page.getByText('this is not the name').waitFor();
+  await page.getByText('the name does not match').waitFor();
   await dialog.getByLabel('To confirm').fill('ann');
   await dialog.getByRole('button', { name: 'Erase' }).click();
   await until(async () => await page.getByRole('heading', { name: 'ann is erased' }).isVisible() || !await page.reload(), 'ann is erased');
@@ -56,13 +56,13 @@ test('a person is erased by a question, and others keep what is theirs', async (
   await page.getByText(/The name on deny lists/).waitFor();
   for (const channel of ['other/2', 'bob/1']) assert.deepEqual(await node.call(`/cluster/channels/${channel}/denylist`), ['ann']);
   await page.getByText(/Every backup from before .* UTC/).waitFor();
-  const [file] = await Promise.all([page.waitForEvent('download'), page.getByRole('link', { name: 'Save the proof' }).click()]);
-  assert.match(readFileSync(await file.path(), 'utf8'), /Erased: ann, node 7\r\n.*What stays/s);
+  const [file] = await Promise.all([page.waitForEvent('download'), page.getByRole('link', { name: 'Save the report' }).click()]);
+  assert.match(readFileSync(await file.path(), 'utf8'), /Erased: ann, node 7\r\n.*Retained data/s);
   assert.deepEqual(await texts('bob', 'team', 2), ['of ann2', 'of bob']);
   assert.deepEqual(await texts('bob', 'ann', 1), ['of bob']);
   assert.deepEqual(await node.call('/conversation/sync', { uid: 'ann', msg_count: 1 }), []);
   await page.goto(`http://${node.manager}/web/users/ann`);
-  await page.getByRole('link', { name: 'see the proof' }).click();
+  await page.getByRole('link', { name: 'see the report' }).click();
   await page.getByRole('heading', { name: 'ann is erased' }).waitFor();
   for (const path of ['/web/users/ann/erased', '/web/users/ann?ask=erase']) await readableEverywhere(t, node, path);
 });

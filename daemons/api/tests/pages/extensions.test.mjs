@@ -35,17 +35,17 @@ after(async () => { await closeBrowser(); await node?.stop(); server.close(); })
 test('a webhook is tested, refuses, and gets everything when it is back', async (t) => {
   const page = await visit(t, node, '/web/extensions/webhooks/crm');
   await page.getByRole('button', { name: 'Send a test event' }).click();
-  await page.getByText('crm took the test event').waitFor();
+  await page.getByText('crm accepted the test event').waitFor();
   assert.ok(backend.seen.some(({ body }) => body === '[]'), 'an event without content');
   assert.ok(!(await page.content()).includes('secret'), 'the address is shown without its query');
   backend.status = 502;
   await node.message('ann', 'ben', 1, 'hello');
-  await page.getByRole('heading', { name: 'crm has refused everything' }).waitFor();
+  await page.getByRole('heading', { name: 'crm has refused all requests' }).waitFor();
   await page.getByText('backend answered 502').first().waitFor();
   await page.goto(`http://${node.manager}/web/extensions`);
-  await page.getByRole('heading', { name: 'crm has refused everything' }).waitFor();
+  await page.getByRole('heading', { name: 'crm has refused all requests' }).waitFor();
   backend.status = 200;
-  await page.getByRole('heading', { name: 'Webhooks and plugins work' }).or(page.getByRole('heading', { name: 'broken.wkp' })).waitFor();
+  await page.getByRole('heading', { name: 'Webhooks and plugins are healthy' }).or(page.getByRole('heading', { name: 'broken.wkp' })).waitFor();
   await until(() => backend.seen.some(({ body }) => body.includes('"ben"')), 'the message came');
 });
 
@@ -57,24 +57,24 @@ test('what was refused for good is listed without its text and can be removed', 
   await until(async () => {
     // Others have to be taken meanwhile.
     await node.message('ann', 'ben', 1, 'good');
-    return page.getByText('Remove them…').isVisible();
+    return page.getByText('Discard…').isVisible();
   }, 'a dead letter');
   assert.ok(!(await page.content()).includes(payload));
-  await page.getByText('Remove them…').click();
-  await page.getByRole('dialog').getByRole('button', { name: 'Remove' }).click();
-  await page.getByText('Events removed: 1.').waitFor();
+  await page.getByText('Discard…').click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Discard' }).click();
+  await page.getByText('Events discarded: 1.').waitFor();
 });
 
 test('messages are replayed', async (t) => {
   const page = await visit(t, node, '/web/extensions/webhooks/crm?ask=replay', { script: false });
   await page.getByRole('dialog').getByRole('button', { name: 'Replay' }).click();
-  await page.getByText('crm gets the messages of the last').waitFor();
+  await page.getByText('Replaying the messages of the last').waitFor();
   await until(() => backend.seen.some(({ replay }) => replay), 'a request that is marked');
 });
 
 test('a plugin that crashes shows its last lines, and they are text', async (t) => {
   const page = await visit(t, node, '/web/extensions/plugins/broken.wkp');
-  await page.getByRole('heading', { name: 'broken.wkp does not run' }).waitFor();
+  await page.getByRole('heading', { name: 'broken.wkp is not running' }).waitFor();
   await page.getByText(HOSTILE[0]).first().waitFor();
   assert.notEqual(await page.title(), 'taken');
   const chinese = await visit(t, node, '/web/extensions/plugins/broken.wkp', { zh: true });

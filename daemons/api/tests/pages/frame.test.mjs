@@ -17,7 +17,7 @@ test('who signs in lands where he wanted to go, and stays signed in', async (t) 
   await page.fill('[name="name"]', 'ann');
   await page.fill('[name="password"]', 'wrong');
   await page.keyboard.press('Enter');
-  await page.getByText('do not belong together').waitFor();
+  await page.getByText('Wrong name or password').waitFor();
   assert.equal(await page.inputValue('[name="name"]'), 'ann');
   await page.fill('[name="password"]', 'pwd');
   await page.keyboard.press('Enter');

@@ -76,14 +76,14 @@ test('a message says who has it and who has read it, and can be deleted', async 
   const page = await visit(t, node, '/web/messages');
   await page.fill('main [name="from"]', 'ann');
   await page.getByRole('button', { name: 'Find', exact: true }).click();
-  await page.getByRole('heading', { name: 'Messages of ann' }).waitFor();
+  await page.getByRole('heading', { name: 'Messages from ann' }).waitFor();
   await page.getByRole('link', { name: /^message \d+ of the channel/ }).first().click();
   await page.locator('dd code', { hasText: id }).waitFor();
   const ben = page.locator('li', { has: page.getByRole('link', { name: 'ben' }) });
   await ben.getByText('offline, gets it when back online').waitFor();
-  await page.getByText('No webhook is told of messages').waitFor();
+  await page.getByText('No webhook subscribes to messages').waitFor();
   await node.call('/conversations/clearUnread', { uid: 'ben', channel_id: 'team', channel_type: 2 });
-  await ben.getByText('has read it').waitFor();
+  await ben.getByText('read', { exact: true }).waitFor();
   await readableEverywhere(t, node, new URL(page.url()).pathname + new URL(page.url()).search);
 
   await page.getByRole('link', { name: 'Delete this message…' }).click();
@@ -132,9 +132,9 @@ test('a search heeds each of its fields, alone too', async (t) => {
     assert.ok(chat.length === 1 && /^(ann@ben|ben@ann)$/.test(chat[0]), `${JSON.stringify(fields)}: ${chat}`);
   }
   assert.deepEqual(await found({ channel: 'nowhere' }), new Set());
-  await page.getByRole('heading', { name: 'No message fits' }).waitFor();
+  await page.getByRole('heading', { name: 'No matching messages' }).waitFor();
   await page.goto(`http://${node.manager}/web/messages?until=yesterday`);
-  await page.getByRole('heading', { name: '“yesterday” is no date with a time' }).waitFor();
+  await page.getByRole('heading', { name: '“yesterday” is not a valid date and time' }).waitFor();
 });
 
 test('names of any kind find their message, and stay text', async (t) => {

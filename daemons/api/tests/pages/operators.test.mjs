@@ -24,16 +24,16 @@ test('an operator is made for a task, changed and removed, and is signed out eac
   const dialog = boss.getByRole('dialog');
   await dialog.getByLabel('Name').fill('guest');
   await dialog.getByLabel('Password').fill('password of ben');
-  await dialog.getByRole('button', { name: 'Make' }).click();
-  await boss.getByText('there is a guest already').waitFor();
+  await dialog.getByRole('button', { name: 'Create' }).click();
+  await boss.getByText('guest already exists').waitFor();
   // The question is open still.
   await dialog.getByLabel('Name').fill('ben');
   await dialog.getByLabel('Password').fill('password of ben');
-  assert.ok(await dialog.getByLabel('Look after people').isChecked());
-  await dialog.getByLabel('Read what users write').uncheck();
-  await dialog.getByRole('button', { name: 'Make' }).click();
+  assert.ok(await dialog.getByLabel('Manage users').isChecked());
+  await dialog.getByLabel('Read message texts').uncheck();
+  await dialog.getByRole('button', { name: 'Create' }).click();
   await boss.getByText('ben may sign in now.').waitFor();
-  assert.match(await line(boss, 'ben').innerText(), /people; reads no messages\s+made by ann/);
+  assert.match(await line(boss, 'ben').innerText(), /users; no message texts\s+created by ann/);
 
   Object.assign(PASSWORDS, { ben: 'password of ben' });
   const ben = await visit(t, node, '/web/users/eve', { as: 'ben', expects: ENDED });
@@ -44,8 +44,8 @@ test('an operator is made for a task, changed and removed, and is signed out eac
   assert.equal(await ben.getByRole('link', { name: 'New operator…' }).count(), 0);
 
   await line(boss, 'ben').getByRole('link', { name: 'Change…' }).click();
-  await dialog.getByLabel('Look after people').uncheck();
-  await dialog.getByLabel('Look after the node').check();
+  await dialog.getByLabel('Manage users').uncheck();
+  await dialog.getByLabel('Manage the node').check();
   await dialog.getByRole('button', { name: 'Change' }).click();
   await boss.getByText('ben was changed.').waitFor();
   assert.equal(await signedIn(ben), '');
@@ -57,26 +57,26 @@ test('an operator is made for a task, changed and removed, and is signed out eac
   await boss.getByText('ben was removed.').waitFor();
   assert.equal(await signedIn(again), '');
   await boss.goto(`http://${node.manager}/web/ledger?q=ben`);
-  for (const what of ['made ben an operator', 'changed operator ben', 'removed operator ben']) await boss.getByRole('row').filter({ hasText: what }).waitFor();
+  for (const what of ['created operator ben', 'changed operator ben', 'removed operator ben']) await boss.getByRole('row').filter({ hasText: what }).waitFor();
 });
 
 test('everybody changes the own password, and only other sessions end', async (t) => {
   const boss = await visit(t, node, '/web/operators?ask=new&may=node');
   await boss.getByLabel('Name').fill('cleo');
   await boss.getByLabel('Password').fill('first password');
-  await boss.getByRole('button', { name: 'Make' }).click();
+  await boss.getByRole('button', { name: 'Create' }).click();
   await boss.getByText('cleo may sign in now.').waitFor();
   Object.assign(PASSWORDS, { cleo: 'first password' });
   const other = await visit(t, node, '/web/operators', { as: 'cleo', expects: ENDED });
   const page = await visit(t, node, '/web/operators', { as: 'cleo' });
   const change = async (old) => {
-    await page.getByRole('link', { name: 'New password…' }).click();
-    await page.getByLabel('Password until now').fill(old);
+    await page.getByRole('link', { name: 'Change password…' }).click();
+    await page.getByLabel('Current password').fill(old);
     await page.getByLabel('New password, at least').fill('second password');
     await page.getByRole('button', { name: 'Change' }).click();
   };
   await change('wrong');
-  await page.getByText('this is not your password').waitFor();
+  await page.getByText('the current password is wrong').waitFor();
   await page.keyboard.press('Escape');
   await page.waitForURL(/operators$/);
   await change('first password');

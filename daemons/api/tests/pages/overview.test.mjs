@@ -14,7 +14,7 @@ const drawn = '.spark path.area[d^="M"]';
 
 test('a node that nobody has used says what to do first', async (t) => {
   const page = await visit(t, node, '/web/');
-  await page.getByRole('heading', { name: 'nobody has connected' }).waitFor();
+  await page.getByRole('heading', { name: 'No client has connected yet' }).waitFor();
   const demo = await page.getByRole('link', { name: 'Open the chat demo' }).getAttribute('href');
   assert.ok((await fetch(demo)).ok, demo);
   await readable(page, 'the first start');
@@ -59,14 +59,14 @@ test('a curve says its value where the reader points at it', async (t) => {
 test('who is hurt is said in a sentence, with a way to the cause', async (t) => {
   const page = await visit(t, node, '/web/');
   await node.wkctl('stop', 'worker.push', '--force-alone');
-  await page.getByRole('heading', { name: 'Delivery is slow: worker.push@0 does not run' }).waitFor();
+  await page.getByRole('heading', { name: 'Delivery is slow: worker.push@0 was stopped' }).waitFor();
   const cause = page.locator('.head').getByRole('link', { name: 'See why' });
   assert.equal(await cause.getAttribute('href'), '/web/processes/worker.push%400');
   await readable(page, 'trouble');
   // The processes say the same, and have chosen the cause.
   await page.goto(`http://${node.manager}/web/processes`);
-  await page.getByRole('heading', { name: 'Delivery is slow: worker.push@0 does not run' }).waitFor();
-  await page.getByRole('region', { name: 'worker.push@0' }).getByText('It was stopped by order.').waitFor();
+  await page.getByRole('heading', { name: 'Delivery is slow: worker.push@0 was stopped' }).waitFor();
+  await page.getByRole('region', { name: 'worker.push@0' }).getByText('It was stopped by a command.').waitFor();
   assert.ok(await page.getByRole('button', { name: 'Start now' }).isVisible());
   assert.ok(!(await page.locator('main').innerText()).includes('not wanted'));
   await page.goto(`http://${node.manager}/web/`);
@@ -93,9 +93,9 @@ test('clients that a gateway has cut off are counted before anything is said of 
     told.push(await page.locator('.head').innerText(), await page.locator('.lane-names .big').innerText());
     return told.at(-2).includes('This node closed 3 connections');
   }, 'the number of those that were cut off');
-  const wrong = told.filter((text) => /no client noticed|None was restarted|\b0 dropped/.test(text));
+  const wrong = told.filter((text) => /no client noticed|No restarts|\b0 dropped/.test(text));
   assert.deepEqual(wrong, []);
-  assert.match(told[0], /counting what clients noticed/);
+  assert.match(told[0], /measuring the impact on clients/);
 });
 
 test('the next api knows the past, and an open page goes on', async (t) => {
@@ -103,9 +103,9 @@ test('the next api knows the past, and an open page goes on', async (t) => {
   const page = await visit(t, node, '/web/', { expects: /Failed to load/ });
   await page.locator(drawn).first().waitFor({ state: 'attached' });
   await node.wkctl('stop', 'api', '--force-alone');
-  await page.getByText('This page has lost the server').waitFor();
+  await page.getByText('Connection to the server lost').waitFor();
   await node.wkctl('start', 'api');
-  await page.getByText('This page has lost the server').waitFor({ state: 'hidden' });
+  await page.getByText('Connection to the server lost').waitFor({ state: 'hidden' });
   await until(async () => {
     await page.reload();
     return page.locator(drawn).count();

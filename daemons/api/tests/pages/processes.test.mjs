@@ -41,7 +41,7 @@ test('a process is restarted, held and released, and the log names who did it', 
     return now.state === 'ready' && now.generation === generation + 1;
   }, 'the next one is ready');
   await page.getByRole('button', { name: 'Hold' }).click();
-  await page.getByText('worker.user@0 is held.', { exact: true }).waitFor();
+  await page.getByText('worker.user@0 is on hold.', { exact: true }).waitFor();
   assert.ok((await instance('worker.user@0')).held);
   await page.getByRole('button', { name: 'Release' }).click();
   await page.getByText('worker.user@0 is released.', { exact: true }).waitFor();
@@ -56,7 +56,7 @@ test('a worker that is killed comes back, and the page shows it by itself', asyn
   await page.getByRole('button', { name: 'Kill', exact: true }).click();
   await page.getByText('worker.push@0 was killed.', { exact: true }).waitFor();
   await until(async () => await restarts() === before + 1, 'one more restart');
-  await page.getByText('killed from outside, with signal 9').waitFor();
+  await page.getByText('killed externally by signal 9').waitFor();
   await page.goto(`http://${node.manager}/web/processes/cluster%400`);
   assert.equal(await page.getByRole('link', { name: 'Kill…' }).count(), 0, 'only workers can be killed');
 });
@@ -87,10 +87,10 @@ test('workers are scaled without a script', async (t) => {
 test('a changed configuration is read, and what is old is replaced while clients stay', async (t) => {
   appendFileSync(join(node.folder, 'wukongim.yaml'), '\njwt:\n  expire: 24h\n');
   const page = await visit(t, node, '/web/processes/supervisor', { expects: /Failed to load resource/ });
-  await page.getByRole('link', { name: 'Read configuration…' }).click();
+  await page.getByRole('link', { name: 'Reload configuration…' }).click();
   await page.getByText('jwt.expire').waitFor();
-  await page.getByRole('button', { name: 'Read', exact: true }).click();
-  await page.getByText('The configuration was read.').waitFor();
+  await page.getByRole('button', { name: 'Reload', exact: true }).click();
+  await page.getByText('The configuration was reloaded.').waitFor();
   // The page may be loading itself again.
   await until(() => page.goto(`http://${node.manager}/web/processes`), 'the page of all processes');
   await page.getByRole('link', { name: 'Upgrade…' }).click();

@@ -15,7 +15,7 @@ const row = (page, key) => page.getByRole('row').filter({ hasText: key });
 
 test('each value says where it comes from, and secrets are not shown', async (t) => {
   const page = await visit(t, node, '/web/settings');
-  await shows(page, page.getByRole('heading', { name: 'All settings are in force' }));
+  await shows(page, page.getByRole('heading', { name: 'All settings are applied' }));
   assert.match(await row(page, 'connIdleTime').innerText(), /2m\s+3m\s+wukongim\.yaml:\d+/);
   assert.match(await row(page, 'tag.expire').innerText(), /7m.*environment WK_TAG_EXPIRE/s);
   assert.match(await row(page, 'jwt.secret').innerText(), /\*\*\*/);
@@ -31,13 +31,13 @@ test('a change of the file is shown, explained and read', async (t) => {
   const before = readFileSync(file, 'utf8');
   appendFileSync(file, 'disableCMDMessageSync: true\n');
   const page = await visit(t, node, '/web/settings', { script: false });
-  await shows(page, page.getByRole('heading', { name: 'The file has changes that are not in force yet' }));
-  await page.getByText('Read again…').click();
+  await shows(page, page.getByRole('heading', { name: 'The file has changes that are not applied yet' }));
+  await page.getByText('Reload…').click();
   await page.getByRole('dialog').getByText('disableCMDMessageSync').waitFor();
-  await page.getByRole('dialog').getByRole('button', { name: 'Read', exact: true }).click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Reload', exact: true }).click();
   await shows(page, page.getByRole('heading', { name: 'Old settings are still in use by' }));
   writeFileSync(file, `${before}connIdleTime: never\n`.replace('connIdleTime: 2m\n', ''));
-  await shows(page, page.getByRole('heading', { name: 'The configuration is refused' }));
+  await shows(page, page.getByRole('heading', { name: 'The configuration was refused' }));
   await page.getByText(/connIdleTime = "never" is refused: expected .* \(wukongim\.yaml:\d+\)/).waitFor();
   await readable(await visit(t, node, '/web/settings'));
   writeFileSync(file, before);
@@ -47,7 +47,7 @@ test('a process logs more for a while', async (t) => {
   const page = await visit(t, node, '/web/settings?ask=log');
   await page.selectOption('[name="name"]', 'api@0');
   await page.selectOption('[name="level"]', 'trace');
-  await page.getByRole('button', { name: 'Log', exact: true }).click();
+  await page.getByRole('button', { name: 'Apply', exact: true }).click();
   await page.getByText('For 10 minutes: log level trace for 600 s: api@0').waitFor();
   await until(async () => (await node.wkctl('logs', '--lines', '100000', 'api')).includes('log filter changed'), 'a line about it');
 });

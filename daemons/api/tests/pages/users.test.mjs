@@ -63,7 +63,7 @@ test('who cannot log in is told with what to do, without scripts too', async (t)
   await client(t, 'bea', 'wrong');
   await client(t, 'bea', 'right');
   const page = await visit(t, node, '/web/users?view=refused', { script: false });
-  await shows(page, page.getByRole('listitem').filter({ hasText: 'bea' }).getByText('logged in by now'));
+  await shows(page, page.getByRole('listitem').filter({ hasText: 'bea' }).getByText('has since logged in'));
   await shows(page, page.getByRole('heading', { name: '2 users could not log in during the last hour' }));
   await shows(page, page.getByText('2 times'));
   await page.getByRole('link', { name: 'ben' }).click();
@@ -92,10 +92,10 @@ test('bans and mutes are listed with reason and end, and end by themselves', asy
   const finn = await client(t, 'finn', 'f');
   const page = await visit(t, node, '/web/users/finn?ask=ban', { script: false });
   const dialog = page.getByRole('dialog');
-  await dialog.getByLabel('For how long').selectOption('24 hours');
+  await dialog.getByLabel('Duration').selectOption('24 hours');
   await dialog.getByLabel('Reason').fill('spam <b>');
   await dialog.getByRole('button', { name: 'Ban' }).click();
-  await shows(page, page.getByText(/banned until .* UTC, 2[34] h left, because: spam <b> \(by ann\)/));
+  await shows(page, page.getByText(/banned until .* UTC, 2[34] h left, reason: spam <b> \(by ann\)/));
   await until(() => !finn.open, 'finn is disconnected');
   await token('fay', 1, 'f');
   await node.call('/channel/info', { channel_id: 'fred', channel_type: 1, ban: 1 });
@@ -108,7 +108,7 @@ test('bans and mutes are listed with reason and end, and end by themselves', asy
   await page.goto(`http://${node.manager}/web/users?view=barred`);
   const line = (name) => page.getByRole('listitem').filter({ hasText: name });
   await shows(page, line('finn').getByText('spam <b>'));
-  await shows(page, line('fred').getByText('banned until somebody lifts it'));
+  await shows(page, line('fred').getByText('banned indefinitely'));
   // Without anybody's doing, and at the first attempt behind the end.
   await until(() => Date.now() > begun + seconds * 1000 + 500, 'the ban of fay is over');
   assert.match((await client(t, 'fay', 'f')).answer, /"reasonCode":1/);
@@ -116,7 +116,7 @@ test('bans and mutes are listed with reason and end, and end by themselves', asy
   assert.equal(await line('fay').count(), 0);
   assert.deepEqual((await node.call('/user/bans')).bans.map((ban) => ban.uid).filter((uid) => /^f/.test(uid)).sort(), ['finn', 'fred']);
   await line('finn').getByRole('link', { name: 'Lift…' }).click();
-  await page.getByRole('dialog').getByRole('button', { name: 'Lift the ban' }).click();
+  await page.getByRole('dialog').getByRole('button', { name: 'Unban' }).click();
   await page.getByText('finn may log in again.').waitFor();
   assert.match((await client(t, 'finn', 'f')).answer, /"reasonCode":1/);
   await readableEverywhere(t, node, '/web/users?view=barred');
@@ -146,7 +146,7 @@ test('the search field goes to what has the name, and lists what begins with it'
   await find('emre');
   await page.getByRole('heading', { name: 'emre is offline' }).waitFor();
   await find('em');
-  await page.getByRole('heading', { name: 'These begin with “em”' }).waitFor();
+  await page.getByRole('heading', { name: 'Names that begin with “em”' }).waitFor();
   await until(async () => {
     const found = await page.locator('main li a').allTextContents();
     // What did not answer in time is found by the next search.

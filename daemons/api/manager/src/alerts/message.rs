@@ -134,7 +134,7 @@ mod tests {
         let problem = Problem {
             key: format!("process {name}"),
             node: 1001,
-            title: format!("{name} does not run"),
+            title: format!("{name} is not running"),
             text: text.into(),
             href: "/web/processes/a".into(),
             ..Problem::default()
@@ -144,11 +144,11 @@ mod tests {
 
     #[test]
     fn single_alert_has_time_effect_and_link() {
-        let pending = PendingAlerts { began: vec![incident("api@0", "Your backend waits.")], ended: Vec::new() };
+        let pending = PendingAlerts { began: vec![incident("api@0", "API requests are delayed.")], ended: Vec::new() };
         let alert = build_alert(&sender(Lang::English), &pending);
         assert_eq!(
             alert.text,
-            "WuKongIM node 1001: api@0 does not run\nSince 2026-12-21 12:00 UTC. Your backend waits.\n\
+            "WuKongIM node 1001: api@0 is not running\nSince 2026-12-21 12:00 UTC. API requests are delayed.\n\
              https://im.example.com/web/processes/a"
         );
         assert_eq!(
@@ -167,7 +167,7 @@ mod tests {
         let began: Vec<Incident> = (0..50).map(|n| incident(&format!("worker@{n}"), &"why ".repeat(200))).collect();
         let alert = build_alert(&sender(Lang::English), &PendingAlerts { began, ended: vec![incident("api@0", "")] });
         assert!(
-            alert.title.ends_with(": worker@0 does not run, and 49 more") && alert.text.len() < 2_048,
+            alert.title.ends_with(": worker@0 is not running, and 49 more") && alert.text.len() < 2_048,
             "{}",
             alert.text
         );
@@ -183,10 +183,14 @@ mod tests {
             build_alert(&sender(Lang::English), &PendingAlerts { began: Vec::new(), ended: incidents }).title
         };
         let api = incident("api@0", "");
-        assert_eq!(ended_title(vec![api.clone()]), "WuKongIM node 1001: Solved: api@0 works again, 10 min");
-        let node_down = Problem { key: "node".into(), node: 3, title: "Node 3 is away".into(), ..Problem::default() };
+        assert_eq!(ended_title(vec![api.clone()]), "WuKongIM node 1001: Resolved: api@0 has recovered, 10 min");
+        let node_down =
+            Problem { key: "node".into(), node: 3, title: "Node 3 is unreachable".into(), ..Problem::default() };
         let node_down = Incident::new(node_down, NOON_MS, NOON_MS + 300_000);
-        assert_eq!(ended_title(vec![node_down, api]), "WuKongIM node 1001: Solved: node 3 is back, 5 min, and 1 more");
+        assert_eq!(
+            ended_title(vec![node_down, api]),
+            "WuKongIM node 1001: Resolved: node 3 is back, 5 min, and 1 more"
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! Lists the problems that alerts report. They are the ones that the overview page shows in its heading and under
-//! "Needs you". Does no I/O.
+//! "Needs attention". Does no I/O.
 
 use serde::{Deserialize, Serialize};
 use wk_proto::cluster::v1::NodesReply;
@@ -140,14 +140,14 @@ mod tests {
             [
                 (
                     "process worker.channel@0",
-                    "Messages wait: worker.channel@0 does not run, because it was stopped",
-                    "Clients stay connected. What they send is stored and answered when it is back."
+                    "Messages are delayed: worker.channel@0 was stopped",
+                    "Clients stay connected. Their messages are stored and acknowledged when the process is back."
                 ),
                 (
                     "process worker.push@0",
-                    "Delivery is slow: worker.push@0 does not run",
-                    "Clients stay connected and messages are stored. They reach devices when it is back. signal 9; \
-                     next try in 3.0 s"
+                    "Delivery is slow: worker.push@0 is not running",
+                    "Clients stay connected and messages are stored. They are delivered when the process is back. \
+                     signal 9; next try in 3.0 s"
                 ),
             ]
         );
@@ -197,7 +197,7 @@ mod tests {
         let status =
             Snapshot { admitted: true, config_refused: "webhook.httpAddr = \"secret\"".into(), ..Snapshot::default() };
         let found = collect_problems(Lang::English, LOCAL_NODE, Some(&status), None, &Sample::default());
-        assert_eq!((found[0].title.as_str(), found[0].text.as_str()), ("The configuration file is refused", ""));
+        assert_eq!((found[0].title.as_str(), found[0].text.as_str()), ("The configuration file was refused", ""));
     }
 
     #[test]

@@ -7,31 +7,31 @@ use crate::pages::problem_key::ProblemKey;
 texts! {
     alert_title(node, summary) = "WuKongIM node {node}: {summary}", "WuKongIM 节点 {node}：{summary}";
     alert_and_more(summary, count) = "{summary}, and {count} more", "{summary}，另有 {count} 项";
-    alert_resolved(summary) = "Solved: {summary}", "已解决：{summary}";
+    alert_resolved(summary) = "Resolved: {summary}", "已解决：{summary}";
     alert_lasted(summary, time) = "{summary}, {time}", "{summary}，持续 {time}";
     alert_since(time) = "Since {time} UTC.", "始于 {time} UTC。";
     alert_from_to(from, to) = "From {from} to {to} UTC.", "{from} 至 {to} UTC。";
     alert_more(count) = "And {count} more.", "另有 {count} 项。";
     alert_test = "this is a test", "这是一条测试消息";
-    alert_test_text(time) = "Somebody sent this test message at {time} UTC. Nothing is wrong.",
+    alert_test_text(time) = "This test alert was sent at {time} UTC. No action is needed.",
         "有人在 {time} UTC 测试消息能否送达，一切正常。";
-    process_recovered(name) = "{name} works again", "{name} 已恢复正常";
-    webhook_caught_up(name) = "webhook {name} is up to date", "Webhook {name} 已无积压";
+    process_recovered(name) = "{name} has recovered", "{name} 已恢复正常";
+    webhook_caught_up(name) = "webhook {name} has caught up", "Webhook {name} 已无积压";
     dead_letters_cleared(name) = "webhook {name} has no dead letters", "Webhook {name} 已无死信";
-    hook_recovered = "your hook before sending answers again", "发送前的钩子已恢复响应";
-    datasource_recovered = "your backend answers queries about members again", "后端已恢复提供成员数据";
-    plugin_recovered(name) = "plugin {name} works again", "插件 {name} 已恢复正常";
+    hook_recovered = "the before-send hook is responding again", "发送前的钩子已恢复响应";
+    datasource_recovered = "your backend is responding to member queries again", "后端已恢复提供成员数据";
+    plugin_recovered(name) = "plugin {name} has recovered", "插件 {name} 已恢复正常";
     node_recovered(node) = "node {node} is back", "节点 {node} 已恢复";
-    replica_complete(node) = "the copy on node {node} is whole", "节点 {node} 上的副本已完整";
+    replica_complete(node) = "the replica on node {node} is complete", "节点 {node} 上的副本已完整";
     node_accepts_clients(node) = "clients can use node {node} again", "客户端可再次使用节点 {node}";
-    node_unblocked(node) = "nothing keeps node {node} from its work", "节点 {node} 的工作不再受阻";
-    storage_recovered = "messages are stored again", "消息可再次存储";
-    disk_space_recovered = "the disk has room again", "磁盘空间已恢复";
-    backup_renewed = "there is a new backup", "已有新的备份";
-    supervisor_recovered = "the supervisor answers again", "supervisor 已恢复响应";
-    config_accepted = "the configuration file is accepted", "配置文件已被接受";
-    settings_applied = "all changed settings are in force", "已更改的设置均已生效";
-    logins_need_tokens = "logins need a token", "登录需要令牌";
+    node_unblocked(node) = "node {node} is no longer blocked", "节点 {node} 的工作不再受阻";
+    storage_recovered = "messages are being stored again", "消息可再次存储";
+    disk_space_recovered = "the disk has enough free space again", "磁盘空间已恢复";
+    backup_renewed = "a new backup was created", "已有新的备份";
+    supervisor_recovered = "the supervisor is responding again", "supervisor 已恢复响应";
+    config_accepted = "the configuration file is valid again", "配置文件已被接受";
+    settings_applied = "all changed settings are applied", "已更改的设置均已生效";
+    logins_need_tokens = "logins now require a token", "登录需要令牌";
 }
 
 impl Lang {

@@ -34,29 +34,29 @@ macro_rules! sentences {
 
 sentences! {
     Ban { user, term } = "banned {user}{term}", "封禁 {user}{term}";
-    Unban { user } = "lifted the ban of {user}", "解除封禁 {user}";
+    Unban { user } = "unbanned {user}", "解除封禁 {user}";
     Mute { user, term } = "muted {user}{term}", "禁言 {user}{term}";
-    Unmute { user } = "let {user} speak again", "解除禁言 {user}";
+    Unmute { user } = "unmuted {user}", "解除禁言 {user}";
     Kick { user } = "disconnected {user}", "踢出 {user}";
     LogOut { user, device } = "logged {user} out: {device}", "登出 {user}：{device}";
-    Erase { user } = "asked to erase {user}", "请求清除 {user}";
+    Erase { user } = "requested the erasure of {user}", "请求清除 {user}";
     Erased { user } = "erased {user}", "已清除 {user}";
-    AddSystem { users } = "made system accounts of {users}", "设为系统账号：{users}";
-    RemoveSystem { users } = "took {users} off the system accounts", "取消系统账号：{users}";
+    AddSystem { users } = "added {users} to the system accounts", "设为系统账号：{users}";
+    RemoveSystem { users } = "removed {users} from the system accounts", "取消系统账号：{users}";
     Send { channel, sender } = "sent a message to {channel} as {sender}", "以 {sender} 的身份向 {channel} 发送消息";
 
-    MakeChannel { channel } = "made channel {channel}", "创建频道 {channel}";
+    MakeChannel { channel } = "created channel {channel}", "创建频道 {channel}";
     SetChannel { channel, with } = "changed channel {channel}{with}", "更改频道 {channel}{with}";
     DeleteChannel { channel } = "deleted channel {channel}", "删除频道 {channel}";
     BanChannel { channel, term } = "banned channel {channel}{term}", "封禁频道 {channel}{term}";
-    UnbanChannel { channel } = "lifted the ban of channel {channel}", "解除封禁频道 {channel}";
+    UnbanChannel { channel } = "unbanned channel {channel}", "解除封禁频道 {channel}";
     AddTo { list, channel, users } = "added {users} to the {list} of {channel}", "将 {users} 加入 {channel} 的{list}";
     RemoveFrom { list, channel, users } = "removed {users} from the {list} of {channel}",
         "将 {users} 移出 {channel} 的{list}";
-    SetList { list, channel, users } = "replaced the {list} of {channel} by {users}",
+    SetList { list, channel, users } = "replaced the {list} of {channel} with {users}",
         "将 {channel} 的{list}替换为 {users}";
-    EmptyList { list, channel } = "emptied the {list} of {channel}", "清空 {channel} 的{list}";
-    KeepMessages { channel, with } = "changed how long messages of {channel} are kept{with}",
+    EmptyList { list, channel } = "cleared the {list} of {channel}", "清空 {channel} 的{list}";
+    KeepMessages { channel, with } = "changed the message retention of {channel}{with}",
         "更改 {channel} 的消息保留时间{with}";
     RecallMessage { seq, sender, channel, id } = "recalled message {seq} of {sender} in {channel}{id}",
         "撤回 {channel} 中 {sender} 的消息 {seq}{id}";
@@ -65,48 +65,48 @@ sentences! {
     DeleteMessages { channel, with } = "deleted messages of {channel}{with}", "删除 {channel} 的消息{with}";
     DeleteOldMessages { channel, days } = "deleted messages of {channel} that were older than {days} days",
         "删除 {channel} 中早于 {days} 天的消息";
-    ReadTexts { channel } = "read the texts of {channel}", "查看 {channel} 的消息内容";
+    ReadTexts { channel } = "viewed the message texts of {channel}", "查看 {channel} 的消息内容";
 
     SignIn { address } = "signed in from {address}", "登录，来自 {address}";
     TrySignIn { name, address } = "tried to sign in as {name} from {address}", "尝试以 {name} 登录，来自 {address}";
-    SetPassword { name } = "gave {name} a new password", "重设 {name} 的密码";
-    SetOwnPassword {} = "changed the own password", "修改自己的密码";
-    MakeOperator { name, rights } = "made {name} an operator: {rights}", "创建操作员 {name}：{rights}";
+    SetPassword { name } = "reset the password of {name}", "重设 {name} 的密码";
+    SetOwnPassword {} = "changed their own password", "修改自己的密码";
+    MakeOperator { name, rights } = "created operator {name}: {rights}", "创建操作员 {name}：{rights}";
     ChangeOperator { name, rights } = "changed operator {name}: {rights}", "更改操作员 {name}：{rights}";
-    ResetOperator { name, rights } = "gave operator {name} a new password, and changed the rights: {rights}",
+    ResetOperator { name, rights } = "reset the password of operator {name} and changed the permissions: {rights}",
         "重设操作员 {name} 的密码并更改权限：{rights}";
     RemoveOperator { name } = "removed operator {name}", "移除操作员 {name}";
 
     InstallPlugin { address } = "installed a plugin from {address}", "安装插件，来自 {address}";
     ConfigurePlugin { plugin } = "configured plugin {plugin}", "配置插件 {plugin}";
     RestartPlugin { plugin } = "restarted plugin {plugin}", "重启插件 {plugin}";
-    EnablePlugin { plugin } = "started plugin {plugin}", "启用插件 {plugin}";
-    DisablePlugin { plugin } = "stopped plugin {plugin}", "停用插件 {plugin}";
+    EnablePlugin { plugin } = "enabled plugin {plugin}", "启用插件 {plugin}";
+    DisablePlugin { plugin } = "disabled plugin {plugin}", "停用插件 {plugin}";
     RemovePlugin { plugin } = "removed plugin {plugin}", "卸载插件 {plugin}";
-    BindPlugin { plugin, user } = "gave {user} plugin {plugin}", "为 {user} 绑定插件 {plugin}";
-    UnbindPlugin { plugin, user } = "took plugin {plugin} from {user}", "解除 {user} 的插件 {plugin}";
+    BindPlugin { plugin, user } = "bound plugin {plugin} to {user}", "为 {user} 绑定插件 {plugin}";
+    UnbindPlugin { plugin, user } = "unbound plugin {plugin} from {user}", "解除 {user} 的插件 {plugin}";
     TestWebhook { webhook } = "tested webhook {webhook}", "测试 Webhook {webhook}";
-    ReplayWebhook { webhook } = "sent old messages to webhook {webhook} again", "向 Webhook {webhook} 重放消息";
-    SkipWebhook { webhook } = "skipped what waited for webhook {webhook}", "跳过 Webhook {webhook} 的积压";
-    RetryWebhook { webhook } = "sent the dead letters of webhook {webhook} again", "重新发送 Webhook {webhook} 的死信";
-    ForgetWebhook { webhook } = "removed the dead letters of webhook {webhook}", "删除 Webhook {webhook} 的死信";
+    ReplayWebhook { webhook } = "replayed messages to webhook {webhook}", "向 Webhook {webhook} 重放消息";
+    SkipWebhook { webhook } = "skipped the backlog of webhook {webhook}", "跳过 Webhook {webhook} 的积压";
+    RetryWebhook { webhook } = "retried the dead letters of webhook {webhook}", "重新发送 Webhook {webhook} 的死信";
+    ForgetWebhook { webhook } = "discarded the dead letters of webhook {webhook}", "删除 Webhook {webhook} 的死信";
 
-    ReadConfiguration {} = "read the configuration again", "重新读取配置";
+    ReadConfiguration {} = "reloaded the configuration", "重新读取配置";
     SetLogLevel { level, process } = "set the log level of {process} to {level}", "将 {process} 的日志级别设为 {level}";
     TakeBundle {} = "downloaded the support bundle", "下载支持包";
     Upgrade {} = "upgraded the node", "升级节点";
     Scale { with } = "changed the number of workers{with}", "调整 worker 数量{with}";
-    CancelOrder {} = "ended an order that was under way", "中止正在执行的操作";
+    CancelOrder {} = "cancelled a running operation", "中止正在执行的操作";
     Restart { process } = "restarted {process}", "重启 {process}";
     Start { process } = "started {process}", "启动 {process}";
-    Hold { process } = "held {process}", "保持 {process} 不动";
+    Hold { process } = "put {process} on hold", "保持 {process} 不动";
     Release { process } = "released {process}", "解除保持 {process}";
     Kill { process } = "killed {process}", "终止 {process}";
     Stop { process } = "stopped {process}", "停止 {process}";
     Roll { process } = "rolled {process}", "逐个替换 {process}";
     ResetCrashes { process } = "cleared the crash history of {process}", "清除 {process} 的崩溃记录";
     Signal { signal, process } = "sent signal {signal} to {process}", "向 {process} 发送信号 {signal}";
-    ReplaceSupervisor {} = "replaced the supervisor", "更换 supervisor";
+    ReplaceSupervisor {} = "re-executed the supervisor", "更换 supervisor";
 
     Plain { text } = "{text}", "{text}";
     Request { path, with } = "called {path}{with}", "调用 {path}{with}";
@@ -114,7 +114,7 @@ sentences! {
 
 texts! {
     action_duration(time) = " for {time}", "，时长 {time}";
-    action_because(reason) = ", because: {reason}", "，原因：{reason}";
+    action_because(reason) = ", reason: {reason}", "，原因：{reason}";
     action_more(count) = " and {count} more", "以及另外 {count} 个";
     action_comma = ", ", "、";
     action_details(details) = ": {details}", "：{details}";
@@ -232,7 +232,7 @@ impl Render for RestrictionTerms {
     }
 }
 
-/// Returns the sentence of an action, without the author: `banned eve for 24 h, because: spam`.
+/// Returns the sentence of an action, without the author: `banned eve for 24 h, reason: spam`.
 pub fn describe_action(action: &Action, t: Lang) -> String {
     sentence(action, Style { t, is_html: false })
 }
@@ -256,14 +256,14 @@ mod tests {
     #[test]
     fn describes_actions_in_both_languages_with_links() {
         let ban = Action::Ban { user: "eve".into(), term: RestrictionTerms { seconds: 86_400, reason: "spam".into() } };
-        assert_eq!(describe_action(&ban, Lang::English), "banned eve for 24 h, because: spam");
+        assert_eq!(describe_action(&ban, Lang::English), "banned eve for 24 h, reason: spam");
         assert_eq!(describe_action(&ban, Lang::Chinese), "封禁 eve，时长 24 小时，原因：spam");
         assert_eq!(
             action_html(&ban, Lang::English),
-            "banned <a href=\"/web/users/eve\"><bdi>eve</bdi></a> for 24 h, because: spam"
+            "banned <a href=\"/web/users/eve\"><bdi>eve</bdi></a> for 24 h, reason: spam"
         );
         let created = Action::MakeOperator { name: "carl".into(), rights: "*:r,people:rw,texts:none".into() };
-        assert_eq!(describe_action(&created, Lang::English), "made carl an operator: people; reads no messages");
+        assert_eq!(describe_action(&created, Lang::English), "created operator carl: users; no message texts");
         let channel = Channel { id: "berlin-football".into(), r#type: 2 };
         let deleted = Action::DeleteMessage { seq: "73".into(), sender: "viktor.graf".into(), channel, id: "5".into() };
         assert_eq!(

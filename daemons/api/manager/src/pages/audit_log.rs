@@ -28,19 +28,19 @@ const CSV_ROWS_MAX: usize = 100_000;
 const DAY_MS: i64 = 86_400_000;
 
 texts! {
-    audit_log = "Who did what", "操作记录";
-    audit_no_changes = "Nobody has changed anything in the last 24 hours", "过去 24 小时没有更改";
+    audit_log = "Audit log", "操作记录";
+    audit_no_changes = "No changes in the last 24 hours", "过去 24 小时没有更改";
     audit_one = "1 change in the last 24 hours", "过去 24 小时有 1 项更改";
     audit_many(count) = "{count} changes in the last 24 hours", "过去 24 小时有 {count} 项更改";
-    audit_found = "Changes with this text", "包含该文本的更改";
-    audit_lead = "Operators and backends: bans, deletions, texts that were shown, settings, sign-ins.",
+    audit_found = "Matching changes", "包含该文本的更改";
+    audit_lead = "Actions of operators and backends: bans, deletions, viewed message texts, settings, sign-ins.",
         "操作员与业务后端：封禁、删除、查看内容、设置、登录。";
-    audit_search = "Person, user or channel", "操作者、用户、频道或更改";
+    audit_search = "Operator, user or channel", "操作者、用户、频道或更改";
     audit_find = "Find", "查找";
-    audit_empty = "There is nothing here", "没有记录";
-    audit_when = "When", "时间";
-    audit_who = "Who", "操作者";
-    audit_what = "What", "操作";
+    audit_empty = "No entries", "没有记录";
+    audit_when = "Time", "时间";
+    audit_who = "Actor", "操作者";
+    audit_what = "Action", "操作";
     audit_result = "Result", "结果";
     audit_save_csv = "Save as CSV", "保存为 CSV";
     audit_older = "Older", "更早";

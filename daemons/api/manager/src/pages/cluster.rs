@@ -24,26 +24,29 @@ use super::node_problems::{self, NodeProblem};
 use replication::{Health, Log, LogKind, Replication};
 
 texts! {
-    cluster_single_node = "One node: there is no second copy", "单节点：没有第二份副本";
+    cluster_single_node = "Single node: data is not replicated", "单节点：没有第二份副本";
     cluster_single_node_lead = "A crash or a power cut loses nothing that was acknowledged. If the disk fails, \
         everything that is not in a backup is lost.",
         "崩溃或断电不会丢失已确认的数据；磁盘损坏则会丢失未备份的一切。";
-    cluster_in_sync(nodes) = "All copies are whole on {nodes} nodes", "{nodes} 个节点上的副本全部完整";
-    cluster_behind(nodes) = "A copy is behind on node {nodes}", "节点 {nodes} 上的副本落后";
-    cluster_behind_lead = "Messages go on, and the copy catches up by itself. If it does not, look at the disk and the \
-        network of that node.",
+    cluster_in_sync(nodes) = "All replicas are in sync on {nodes} nodes", "{nodes} 个节点上的副本全部完整";
+    cluster_behind(nodes) = "A replica is behind on node {nodes}", "节点 {nodes} 上的副本落后";
+    cluster_behind_lead =
+        "Messaging continues, and the replica catches up automatically. If it does not, check the disk and the network \
+         of that node.",
         "消息照常收发，副本会自行追上。若长时间未追上，请检查该节点的磁盘和网络。";
-    cluster_leaderless(logs, total) = "{logs} of {total} logs have no leader: writes to them wait",
+    cluster_leaderless(logs, total) = "{logs} of {total} logs have no leader: writes to them are blocked",
         "{total} 个日志中有 {logs} 个没有领导者：相关写入正在等待";
-    cluster_leaderless_lead = "Nodes choose a new leader within seconds. If they do not, start those that are away.",
+    cluster_leaderless_lead =
+        "The nodes elect a new leader within seconds. If they do not, start the nodes that are down.",
         "节点会在数秒内选出新的领导者。若未选出，请启动已离开的节点。";
-    cluster_unavailable = "The state of the cluster is not known now", "暂时无法得知集群状态";
-    cluster_unavailable_lead = "Its daemon does not answer. Messages wait, and go on when it is back.",
+    cluster_unavailable = "The cluster state is unavailable", "暂时无法得知集群状态";
+    cluster_unavailable_lead = "The cluster process is not responding. Messages are queued until it is back.",
         "集群进程没有应答。消息会等待，恢复后继续。";
-    cluster_see_why = "Why is it away?", "查看原因";
+    cluster_see_why = "See why", "查看原因";
     cluster_backup = "Backup", "备份";
-    cluster_backup_help = "This writes everything into one file while clients go on. wkctl restore FILE brings it \
-        back, into an empty folder.",
+    cluster_backup_help =
+        "This writes all data to one file without interrupting clients. wkctl restore FILE restores it into an empty \
+         folder.",
         "以下命令将全部数据写入一个文件，客户端不受影响。用 wkctl restore FILE 可恢复到空文件夹。";
     no_backup = "There is no backup yet", "尚无备份";
     last_backup_age(time) = "The last backup was made {time} ago", "上次备份于 {time}前";
@@ -52,23 +55,23 @@ texts! {
         "再增加两个节点后，三个节点中任何一个故障都不会丢失数据。方法见 docs/cluster.md。";
     cluster_nodes = "Nodes", "节点";
     cluster_this_node = "you are here", "当前所在";
-    cluster_serving = "serves", "提供服务";
-    cluster_node_online = "there", "在线";
+    cluster_serving = "serving", "提供服务";
+    cluster_node_online = "online", "在线";
     cluster_node_behind(entries) = "{entries} entries behind", "落后 {entries} 条";
     cluster_details = "Details", "详细信息";
     cluster_clients = "clients", "客户端";
     cluster_logs_column = "Logs", "日志";
     cluster_leader = "Leader", "领导者";
-    cluster_replicas = "Copies", "副本";
+    cluster_replicas = "Replicas", "副本";
     cluster_entries = "Entries", "条目";
     cluster_state = "State", "状态";
     cluster_content = "Content", "内容";
-    cluster_no_leader = "nobody", "无";
-    replica_in_sync = "whole", "完整";
+    cluster_no_leader = "none", "无";
+    replica_in_sync = "in sync", "完整";
     replica_behind = "behind", "落后";
-    replica_unreachable = "one is away", "有副本离开";
-    replica_leaderless = "waits for a leader", "等待领导者";
-    log_kind_cluster = "Settings of the cluster", "集群设置";
+    replica_unreachable = "replica unreachable", "有副本离开";
+    replica_leaderless = "no leader", "等待领导者";
+    log_kind_cluster = "Cluster settings", "集群设置";
     log_kind_users = "Users, channels, conversations", "用户、频道、会话";
     log_kind_messages = "Messages", "消息";
 }
@@ -276,10 +279,10 @@ mod tests {
         let (title, lead, class) = heading(5_000, &healthy);
         assert_eq!(
             (&*title, &*lead, class),
-            ("All copies are whole on 3 nodes", "Messages go on, and one node may fail.", "")
+            ("All replicas are in sync on 3 nodes", "Messaging continues, and can tolerate one node failure.", "")
         );
-        assert_eq!(heading(10, &healthy).0, "A copy is behind on node 3");
-        assert_eq!((&*heading(10, &degraded).0, heading(10, &degraded).2), ("Node 3 is away", "warn"));
+        assert_eq!(heading(10, &healthy).0, "A replica is behind on node 3");
+        assert_eq!((&*heading(10, &degraded).0, heading(10, &degraded).2), ("Node 3 is unreachable", "warn"));
     }
 
     #[test]

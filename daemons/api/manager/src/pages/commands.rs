@@ -142,7 +142,7 @@ mod tests {
                 "changed the number of workers: worker.push=2",
                 "调整 worker 数量：worker.push=2",
             ),
-            ("command", "command", command(CommandKind::Hold, 0), "held api@0", "保持 api@0 不动"),
+            ("command", "command", command(CommandKind::Hold, 0), "put api@0 on hold", "保持 api@0 不动"),
             ("command", "command", command(CommandKind::Unhold, 0), "released api@0", "解除保持 api@0"),
             (
                 "command",
@@ -160,7 +160,7 @@ mod tests {
                 "set the log level of api@0 to debug",
                 "将 api@0 的日志级别设为 debug",
             ),
-            ("command", "supervisor", with_names(&[]), "replaced the supervisor", "更换 supervisor"),
+            ("command", "supervisor", with_names(&[]), "re-executed the supervisor", "更换 supervisor"),
         ] {
             let event = Event {
                 kind: kind.into(),

@@ -20,7 +20,7 @@ use wk_rpc::{Row, Table};
 use super::lang::{Lang, texts};
 
 texts! {
-    supervisor_timeout = "the supervisor does not answer", "supervisor 没有响应";
+    supervisor_timeout = "the supervisor is not responding", "supervisor 没有响应";
 }
 
 /// Client of the supervisor that acts for one operator.

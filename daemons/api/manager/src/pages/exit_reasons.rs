@@ -12,13 +12,13 @@ use super::timeline::{Outage, Timeline};
 texts! {
     was_killed(signal) = "was killed by signal {signal}", "被信号 {signal} 终止";
     was_killed_by_a_signal = "was killed by a signal", "被信号终止";
-    ran_out_of_memory = "was killed for lack of memory", "因内存不足被终止";
-    exited = "ended by itself", "自行退出";
+    ran_out_of_memory = "was killed (out of memory)", "因内存不足被终止";
+    exited = "exited unexpectedly", "自行退出";
     could_not_start = "could not be started", "无法启动";
     was_not_ready = "was not ready in time and was replaced", "未按时就绪，已被替换";
-    was_unready_too_long = "took no work for too long and was replaced", "长时间无法工作，已被替换";
-    hung = "did not answer and was replaced", "无响应，已被替换";
-    vanished = "was gone, and nobody knows why", "已消失，原因不明";
+    was_unready_too_long = "was unready for too long and was replaced", "长时间无法工作，已被替换";
+    hung = "stopped responding and was replaced", "无响应，已被替换";
+    vanished = "exited for an unknown reason", "已消失，原因不明";
     keeps_crashing = "keeps crashing", "反复崩溃";
     crash_sentence(details) = "It {details}.", "它{details}。";
     exit_code(code) = "exit {code}", "退出码 {code}";

@@ -88,21 +88,21 @@ texts! {
     search_everything = "Find a user, channel, message or process", "查找用户、频道、消息或进程";
     toggle_theme = "Light or dark", "浅色或深色";
     node(id) = "Node {id}", "节点 {id}";
-    entry_and_serving_node(entry, serving) = "You are at node {entry}, {serving} serves",
+    entry_and_serving_node(entry, serving) = "Connected to node {entry}, served by {serving}",
         "您在节点 {entry}，由 {serving} 提供服务";
     signed_in_as(name) = "signed in as {name}", "已登录 {name}";
     sign_out = "Sign out", "退出";
     sign_in = "Sign in", "登录";
     cancel = "Cancel", "取消";
-    connection_lost = "This page has lost the server. What you see is out of date; the page reconnects by itself.",
+    connection_lost = "Connection to the server lost. This page is out of date and will reconnect automatically.",
         "页面与服务器失去连接。所见内容已过时，恢复后会自动继续。";
-    signed_out = "You are signed out. What you have written is still here: sign in again in another tab, then go on.",
+    signed_out = "You are signed out. Your input is still here: sign in again in another tab, then continue.",
         "您已退出登录。已填写的内容仍在此处：请在另一个标签页中重新登录，然后继续。";
-    not_allowed(resource) = "You may not do this: your account has no right to {resource}.",
+    not_allowed(resource) = "Permission denied: your account may not change {resource}.",
         "没有权限：您的账号不能更改 {resource}。";
-    form_expired = "Nothing was changed: this form was out of date. Try again.", "未做任何更改：表单已过期，请重试。";
-    no_such_page = "There is no such page", "没有这个页面";
-    to_the_overview = "To the overview", "回到总览";
+    form_expired = "Nothing was changed: this form has expired. Try again.", "未做任何更改：表单已过期，请重试。";
+    no_such_page = "Page not found", "没有这个页面";
+    to_the_overview = "Back to the overview", "回到总览";
 }
 
 impl Lang {

@@ -17,14 +17,14 @@ use super::lang::{Lang, texts};
 use crate::limits::SIGN_IN_BYTES_MAX;
 
 texts! {
-    login_heading = "Sign in to look after this node", "登录以管理此节点";
+    login_heading = "Sign in to manage this node", "登录以管理此节点";
     name = "Name", "用户名";
     password = "Password", "密码";
-    wrong_credentials = "This name and password do not belong together.", "用户名或密码不正确。";
+    wrong_credentials = "Wrong name or password.", "用户名或密码不正确。";
     too_many_attempts(time) = "Too many attempts. Try again in {time}.", "尝试次数过多，请在 {time}后重试。";
-    password_hint = "The password was shown when this node was started for the first time. A new one: ",
+    password_hint = "The password was shown at the first start of this node. To reset it: ",
         "密码在节点首次启动时显示过一次。重新设置：";
-    no_password_yet = "Nobody has a password yet. Make one: ", "还没有密码。请先创建：";
+    no_password_yet = "No password is set yet. To create one: ", "还没有密码。请先创建：";
 }
 
 #[derive(Template)]

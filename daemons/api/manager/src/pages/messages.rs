@@ -45,47 +45,48 @@ use trace::{Outcome, TraceEntry, TraceRow, format_latency, trace_outcome, trace_
 
 texts! {
     message_stored(seq, channel) = "Message {seq} of {channel} is stored", "{channel} 的消息 {seq} 已存储";
-    message_partly_delivered(stored, devices, received) = "Stored after {stored}, on {devices} after {received}",
+    message_partly_delivered(stored, devices, received) =
+        "Stored after {stored}, delivered to {devices} after {received}",
         "{stored} 后存储，{received} 后送达 {devices}";
     message_delivered(stored, received) = "Stored after {stored}, delivered after {received}",
         "{stored} 后存储，{received} 后送达";
     message_stored_after(stored) = "Stored after {stored}", "{stored} 后存储";
-    message_not_stored(latency) = "Sent on after {latency}, and not stored", "{latency} 后转发，未存储";
-    message_duplicate = "It had been sent before, and the first one counts", "此前已发送过，以第一条为准";
-    message_duplicate_lead = "Its sender got the id and the sequence of the first one.",
+    message_not_stored(latency) = "Forwarded after {latency}, not stored", "{latency} 后转发，未存储";
+    message_duplicate = "Duplicate of an earlier message", "此前已发送过，以第一条为准";
+    message_duplicate_lead = "The sender got the id and the sequence number of the earlier message.",
         "发送者收到的是第一条的 ID 和序号。";
     message_refused(reason) = "Refused: {reason}", "已拒绝：{reason}";
-    message_refused_lead(code, name) = "Its sender was told so with reason {code}, {name}. It is not stored.",
+    message_refused_lead(code, name) = "The sender got reason code {code}, {name}. The message was not stored.",
         "已告知发送者：原因 {code}，{name}。消息未存储。";
-    message_trace_partial = "It is stored. How it began is no longer known", "消息已存储，开头的路径已无法得知";
-    message_in_flight = "It is under way", "正在传输";
+    message_trace_partial = "The message is stored. The start of its trace has expired",
+        "消息已存储，开头的路径已无法得知";
+    message_in_flight = "The message is in flight", "正在传输";
     message_connections(received, sent) = "{received} of {sent} connections", "{sent} 个连接中的 {received} 个";
-    message_trace_expired = "How it travelled is no longer known.", "传输路径已无法得知。";
-    message_tracing_off = "To see how messages travel, set trace.messages to true and restart the node.",
+    message_trace_expired = "The trace of this message has expired.", "传输路径已无法得知。";
+    message_tracing_off = "To trace messages, set trace.messages to true and restart the node.",
         "要查看消息的传输路径，请将 trace.messages 设为 true 并重启节点。";
-    message_no_receivers = "No receiver was connected. Clients get it when they come back.",
+    message_no_receivers = "No receiver was connected. Clients get the message when they reconnect.",
         "没有在线的接收者。客户端重新连接后会收到。";
     message_missing(name) = "There is no message {name}", "没有消息 {name}";
-    message_missing_lead =
-        "It was refused, was not meant to be stored, or has been deleted. Or it lies in another channel.",
+    message_missing_lead = "It was refused, not meant to be stored, or deleted. It may also be in another channel.",
         "它可能被拒绝、无需存储或已删除，也可能在其他频道中。";
-    message_needs_channel = "In which channel is it?", "它在哪个频道？";
-    message_needs_channel_lead = "There are too many channels to look into each: name its channel, or its sender.",
+    message_needs_channel = "Which channel is the message in?", "它在哪个频道？";
+    message_needs_channel_lead = "There are too many channels to search them all: enter the channel or the sender.",
         "频道过多，无法逐一查找：请提供频道或发送者。";
-    message_unfinished = "It is not found yet", "尚未找到";
+    message_unfinished = "Not found yet", "尚未找到";
     message_unfinished_lead(percent) =
-        "{percent}% of the channels have been looked through. With its channel it is found at once.",
+        "{percent}% of the channels have been searched. Enter the channel to find the message at once.",
         "已查找 {percent}% 的频道。提供频道可立即找到。";
     message_unfinished_since(time) =
-        "Messages since {time} UTC have been looked through. With its sender or its channel it is found at once.",
+        "Messages since {time} UTC have been searched. Enter the sender or the channel to find the message at once.",
         "已查找 {time} UTC 以来的消息。提供发送者或频道可立即找到。";
-    message_continue_search = "Look further", "继续查找";
-    message_ambiguous = "Several messages may be meant", "可能是以下多条消息";
+    message_continue_search = "Continue searching", "继续查找";
+    message_ambiguous = "Several messages match", "可能是以下多条消息";
     message_ambiguous_lead =
         "This id has been rounded, for example by JavaScript. The field message_idstr has the exact id as text.",
         "此 ID 已被舍入（JavaScript 会如此处理）。message_idstr 中的文本是准确的。";
-    message_unavailable = "Messages cannot be read for a moment", "暂时无法读取消息";
-    message_unavailable_lead = "The cluster daemon does not answer. Nothing is lost; try again.",
+    message_unavailable = "Messages are temporarily unavailable", "暂时无法读取消息";
+    message_unavailable_lead = "The cluster process is not responding. Nothing is lost; try again.",
         "集群进程没有应答。数据没有丢失，请重试。";
     message_find = "Find", "查找";
     message_channel = "Channel", "频道";
@@ -93,12 +94,12 @@ texts! {
     message_time = "Stored", "存储时间";
     message_seq = "Sequence", "序号";
     message_id = "Message id", "消息 ID";
-    message_client_msg_no = "Sender's number", "发送者编号";
+    message_client_msg_no = "Client message no.", "发送者编号";
     message_size = "Size", "大小";
     message_title = "Message", "消息";
-    message_trace = "Its way", "路径";
-    message_advice = "What helps", "解决办法";
-    message_ambiguous_senders = "Several senders gave this number, or one gave it twice.",
+    message_trace = "Trace", "路径";
+    message_advice = "Suggested fix", "解决办法";
+    message_ambiguous_senders = "Several senders used this number, or one used it twice.",
         "多个发送者使用了此编号，或同一发送者使用了多次。";
     message_backend = "a backend", "业务后端";
     trace_devices = "devices", "设备";
@@ -106,15 +107,15 @@ texts! {
     trace_refused(reason) = "refused: {reason}", "拒绝：{reason}";
     trace_accepted(sender) = "accepted from {sender}", "接收自 {sender}";
     trace_accepted_backend(sender) = "accepted from a backend, for {sender}", "接收自业务后端，代 {sender} 发送";
-    trace_backend_response = "answer to the backend", "向业务后端返回结果";
+    trace_backend_response = "response to the backend", "向业务后端返回结果";
     trace_checked(sender) = "{sender} may send", "{sender} 可以发送";
-    trace_handed_over = "has it", "已收到";
+    trace_handed_over = "received", "已收到";
     trace_stored = "on disk", "已落盘";
-    trace_decided = "answers: accepted", "回复：已接受";
-    trace_response(sender) = "answer to {sender}", "向 {sender} 返回结果";
-    trace_distributed(receivers) = "sent on; receivers: {receivers}", "分发给 {receivers} 位接收者";
+    trace_decided = "result: accepted", "回复：已接受";
+    trace_response(sender) = "response to {sender}", "向 {sender} 返回结果";
+    trace_distributed(receivers) = "distributed; receivers: {receivers}", "分发给 {receivers} 位接收者";
     trace_sent(connections) = "sent; connections: {connections}", "发往 {connections} 个连接";
-    trace_received(connections) = "confirmed by connections: {connections}; time of the slowest",
+    trace_received(connections) = "acknowledged by connections: {connections}; time of the slowest",
         "{connections} 个已确认，以最慢者计";
     trace_other = "a step recorded by a newer version", "更新版本记录的步骤";
 }
@@ -436,7 +437,7 @@ mod tests {
             heading(EN, "7", found, trace_outcome(entries), true, RefusalContext::default()).0
         };
         let found = SearchResult::Message(message());
-        assert_eq!(title(&found, &full_trace()), "Stored after 3.1 ms, on 2 of 3 connections after 10.0 ms");
+        assert_eq!(title(&found, &full_trace()), "Stored after 3.1 ms, delivered to 2 of 3 connections after 10.0 ms");
         assert_eq!(title(&found, &full_trace()[2..]), "Stored after 3.1 ms");
         let fully_delivered: Vec<_> = full_trace()
             .into_iter()
@@ -445,7 +446,7 @@ mod tests {
         assert_eq!(title(&found, &fully_delivered), "Stored after 3.1 ms, delivered after 10.0 ms");
         assert_eq!(
             title(&found, &[entry("cluster@0", Step::Stored, 9, 0)]),
-            "It is stored. How it began is no longer known"
+            "The message is stored. The start of its trace has expired"
         );
         assert_eq!(title(&found, &[]), "Message 64 of a/b?c&d <i> is stored");
         let refused = [entry("worker.user@0", Step::Checked, 9, 25)];
@@ -455,12 +456,9 @@ mod tests {
             entry("worker.channel@0", Step::Distributed, 1_500, 1),
             entry("gateway@0", Step::Answered, 2_000, 1),
         ];
-        assert_eq!(
-            title(&SearchResult::NotFound, &[unstored[0], unstored[2]]),
-            "It had been sent before, and the first one counts"
-        );
-        assert_eq!(title(&SearchResult::NotFound, &unstored), "Sent on after 2.0 ms, and not stored");
-        assert_eq!(title(&SearchResult::NotFound, &unstored[..1]), "It is under way");
+        assert_eq!(title(&SearchResult::NotFound, &[unstored[0], unstored[2]]), "Duplicate of an earlier message");
+        assert_eq!(title(&SearchResult::NotFound, &unstored), "Forwarded after 2.0 ms, not stored");
+        assert_eq!(title(&SearchResult::NotFound, &unstored[..1]), "The message is in flight");
         assert_eq!(title(&SearchResult::NotFound, &[]), "There is no message 7");
         assert!(
             heading(EN, "7", &found, Outcome::default(), false, RefusalContext::default()).1.contains("trace.messages")

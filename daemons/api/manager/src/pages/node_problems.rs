@@ -7,20 +7,21 @@ use super::lang::{Lang, texts};
 use super::problem_key::ProblemKey;
 
 texts! {
-    node_unreachable(node) = "Node {node} is away", "节点 {node} 已离开";
-    node_lost_entries(node) = "The copy on node {node} lacks messages", "节点 {node} 上的副本缺少消息";
-    node_cannot_store(node) = "Node {node} can store nothing", "节点 {node} 无法存储数据";
+    node_unreachable(node) = "Node {node} is unreachable", "节点 {node} 已离开";
+    node_lost_entries(node) = "The replica on node {node} is missing messages", "节点 {node} 上的副本缺少消息";
+    node_cannot_store(node) = "Node {node} cannot store data", "节点 {node} 无法存储数据";
     node_refuses_clients(node) = "Clients cannot use node {node}", "客户端无法使用节点 {node}";
     node_problem(node, details) = "Node {node}: {details}", "节点 {node}：{details}";
-    node_partitioned(node) = "Node {node} does not reach all others", "节点 {node} 无法与所有其他节点通信";
-    node_blocked(node) = "Something keeps node {node} from its work", "节点 {node} 的工作受阻";
-    nothing_is_stored = "Nothing is stored now", "目前无法存储任何数据";
-    no_node_may_fail = "Messages go on. If one more node fails, they stop.",
+    node_partitioned(node) = "Node {node} cannot reach all other nodes", "节点 {node} 无法与所有其他节点通信";
+    node_blocked(node) = "Node {node} is blocked", "节点 {node} 的工作受阻";
+    nothing_is_stored = "Messages cannot be stored", "目前无法存储任何数据";
+    no_node_may_fail = "Messaging continues, but stops if one more node fails.",
         "消息照常收发；若再有一个节点故障就会中断。";
-    one_node_may_fail = "Messages go on, and one node may fail.", "消息照常收发，还可承受一个节点故障。";
-    run_wkctl_why(process) = "On that machine, wkctl why {process} says more.",
+    one_node_may_fail = "Messaging continues, and can tolerate one node failure.",
+        "消息照常收发，还可承受一个节点故障。";
+    run_wkctl_why(process) = "For details, run wkctl why {process} on that machine.",
         "可在该机器上运行 wkctl why {process} 了解详情。";
-    nodes_may_fail(count) = "Messages go on, and {count} nodes may fail.",
+    nodes_may_fail(count) = "Messaging continues, and can tolerate {count} node failures.",
         "消息照常收发，还可承受 {count} 个节点故障。";
 }
 
@@ -116,14 +117,14 @@ mod tests {
         assert_eq!(
             titles,
             [
-                (3, ProblemKey::NodeUnreachable, "Node 3 is away"),
+                (3, ProblemKey::NodeUnreachable, "Node 3 is unreachable"),
                 (2, ProblemKey::Process("gateway@0".into()), "Node 2: gateway@0 keeps crashing"),
-                (2, ProblemKey::NodeBlocked, "Something keeps node 2 from its work")
+                (2, ProblemKey::NodeBlocked, "Node 2 is blocked")
             ]
         );
-        assert_eq!(problems[0].text, "Messages go on. If one more node fails, they stop.");
+        assert_eq!(problems[0].text, "Messaging continues, but stops if one more node fails.");
         assert_eq!(problems[2].text, "its clock is wrong; it has no room");
         let no_quorum = NodesReply { nothing_stored: "node 3 is away".into(), ..reply };
-        assert_eq!(list_problems(Lang::English, &no_quorum)[0].text, "Nothing is stored now: node 3 is away");
+        assert_eq!(list_problems(Lang::English, &no_quorum)[0].text, "Messages cannot be stored: node 3 is away");
     }
 }

@@ -23,45 +23,45 @@ texts! {
     operators = "Operators", "操作员";
     operators_one = "1 operator may sign in", "1 名操作员可登录";
     operators_many(count) = "{count} operators may sign in", "{count} 名操作员可登录";
-    operators_lead = "All of them see every page. What they change is in “Who did what”.",
+    operators_lead = "All operators can see every page. Their changes are recorded in the audit log.",
         "所有操作员都可查看全部页面，其更改见“操作记录”。";
     operators_new = "New operator…", "新建操作员…";
     operators_change = "Change…", "修改…";
     operators_remove = "Remove…", "移除…";
     operators_configured = "defined in the configuration", "来自配置文件";
-    operators_initial = "was there from the first start", "首次启动时创建";
-    operators_created_by(by) = "made by {by}", "由 {by} 创建";
+    operators_initial = "created at the first start", "首次启动时创建";
+    operators_created_by(by) = "created by {by}", "由 {by} 创建";
     operators_you = "you", "您";
-    own_password_button = "New password…", "更改密码…";
-    rights_all = "may do everything", "可执行全部操作";
-    rights_none = "only looks", "仅可查看";
-    rights_some = "may do a part: see the configuration", "可执行部分操作：见配置文件";
-    rights_node = "Look after the node: processes, settings, webhooks, plugins", "管理节点：进程、设置、Webhook、插件";
-    rights_people = "Look after people: users, channels, messages", "管理用户：用户、频道、消息";
-    rights_texts = "Read what users write", "查看用户消息内容";
-    rights_operators = "Manage operators and install plugins, and so have every right",
+    own_password_button = "Change password…", "更改密码…";
+    rights_all = "full access", "可执行全部操作";
+    rights_none = "read-only", "仅可查看";
+    rights_some = "custom permissions: see the configuration", "可执行部分操作：见配置文件";
+    rights_node = "Manage the node: processes, settings, webhooks, plugins", "管理节点：进程、设置、Webhook、插件";
+    rights_people = "Manage users, channels and messages", "管理用户：用户、频道、消息";
+    rights_texts = "Read message texts", "查看用户消息内容";
+    rights_operators = "Manage operators and install plugins (amounts to full access)",
         "管理操作员、安装插件（因而可获得任何权限）";
     rights_short_node = "node", "节点";
-    rights_short_users = "people", "用户";
+    rights_short_users = "users", "用户";
     rights_short_operators = "operators", "操作员";
-    rights_no_texts = "reads no messages", "不可查看消息内容";
-    new_operator = "A new operator", "新建操作员";
-    change_operator(name) = "What may {name} do?", "{name} 可以做什么？";
+    rights_no_texts = "no message texts", "不可查看消息内容";
+    new_operator = "New operator", "新建操作员";
+    change_operator(name) = "Permissions of {name}", "{name} 可以做什么？";
     change_operator_help = "Open sessions of this operator end at once.", "该操作员的现有会话会立即结束。";
     remove_operator(name) = "Remove {name}?", "移除 {name}？";
     remove_operator_help =
-        "This operator is signed out at once, and cannot sign in any more. What was done stays in “Who did what”.",
+        "This operator is signed out at once and can no longer sign in. Their entries stay in the audit log.",
         "该操作员会立即退出且无法再登录，其操作记录会保留。";
-    rights_label = "May", "权限";
+    rights_label = "Permissions", "权限";
     password_initial = "Password, at least 8 characters; the operator can change it",
         "密码，至少 8 个字符；操作员可自行更改";
-    password_optional = "Another password; leave empty to keep the current one", "新密码；留空则不变";
-    password_old = "Password until now", "当前密码";
+    password_optional = "New password; leave empty to keep the current one", "新密码；留空则不变";
+    password_old = "Current password", "当前密码";
     password_new = "New password, at least 8 characters", "新密码，至少 8 个字符";
-    password_title = "A new password for you", "更改您的密码";
+    password_title = "Change your password", "更改您的密码";
     password_help = "You stay signed in here. Your other sessions end, and programs that signed in with your name lose \
         their tokens.", "此处保持登录；您的其他会话以及以您名义登录的程序令牌会失效。";
-    create_submit = "Make", "创建";
+    create_submit = "Create", "创建";
     change_submit = "Change", "修改";
     remove_submit = "Remove", "移除";
 }
@@ -79,7 +79,7 @@ pub(super) fn routes() -> Router<Pages> {
 struct OperatorRow {
     name: String,
     is_me: bool,
-    /// Rights in words: `node, people; reads no messages`.
+    /// Rights in words: `node, users; no message texts`.
     rights: String,
     origin: String,
     /// Created on this page, so it can be changed here.
@@ -188,9 +188,9 @@ mod tests {
     #[test]
     fn describes_rights() {
         let describe = |rights: &Rights| describe_rights(Lang::English, rights);
-        assert_eq!(describe(&Rights::all()), "may do everything");
-        assert_eq!(describe(&Rights::with_write_access(&[], false)), "only looks; reads no messages");
-        assert_eq!(describe(&Rights::with_write_access(&[RESOURCE_NODE, RESOURCE_USERS], true)), "node, people");
-        assert_eq!(describe(&Rights::parse("[slotMigrate:rw]")), "may do a part: see the configuration");
+        assert_eq!(describe(&Rights::all()), "full access");
+        assert_eq!(describe(&Rights::with_write_access(&[], false)), "read-only; no message texts");
+        assert_eq!(describe(&Rights::with_write_access(&[RESOURCE_NODE, RESOURCE_USERS], true)), "node, users");
+        assert_eq!(describe(&Rights::parse("[slotMigrate:rw]")), "custom permissions: see the configuration");
     }
 }

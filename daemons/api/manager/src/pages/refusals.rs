@@ -17,17 +17,18 @@ texts! {
         "插件 {plugin} 不允许 {user} 向 {channel} 发送";
     refused_by_hook(user, channel) = "your hook does not let {user} write to {channel}",
         "钩子不允许 {user} 向 {channel} 发送";
-    refused_plugin_timeout(plugin) = "plugin {plugin} does not answer, and its sender may try again",
+    refused_plugin_timeout(plugin) = "plugin {plugin} is not responding; the sender may retry",
         "插件 {plugin} 没有响应，发送者可重试";
     refused_no_channel(channel) = "there is no channel {channel}", "没有频道 {channel}";
     refused_bad_id(channel) = "{channel} is not a valid channel id", "{channel} 不是有效的频道 ID";
-    refused_channel_type(channel) = "{channel} takes no messages", "{channel} 不接受消息";
+    refused_channel_type(channel) = "{channel} does not accept messages", "{channel} 不接受消息";
     refused_banned(channel) = "{channel} is banned", "{channel} 已被封禁";
-    refused_disbanded(channel) = "{channel} is closed", "{channel} 已解散";
+    refused_disbanded(channel) = "{channel} is disbanded", "{channel} 已解散";
     refused_muted(user) = "{user} is muted", "{user} 已被禁言";
-    refused_undecodable(user) = "what {user} sent cannot be decrypted or read", "{user} 发送的内容无法解密或读取";
-    refused_rate_limit(user) = "{user} sent too much at once", "{user} 发送过于频繁";
-    refused_timeout(user) = "this node could not take it in time, and {user} was told to send it again",
+    refused_undecodable(user) = "the message from {user} cannot be decrypted or decoded",
+        "{user} 发送的内容无法解密或读取";
+    refused_rate_limit(user) = "{user} exceeded the rate limit", "{user} 发送过于频繁";
+    refused_timeout(user) = "it timed out on this node, and {user} was told to retry",
         "本节点未能及时处理，已提示 {user} 重新发送";
     refused_other(code) = "reason {code}", "原因 {code}";
     unknown_sender = "its sender", "发送者";

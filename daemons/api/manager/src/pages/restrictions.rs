@@ -11,19 +11,19 @@ use super::lang::{Lang, texts};
 use super::names::inline_name;
 
 texts! {
-    restriction_duration = "For how long", "时长";
-    duration_indefinite = "Until somebody lifts it", "直至人工解除";
+    restriction_duration = "Duration", "时长";
+    duration_indefinite = "Indefinitely", "直至人工解除";
     duration_hour = "1 hour", "1 小时";
     duration_day = "24 hours", "24 小时";
     duration_week = "7 days", "7 天";
     duration_month = "30 days", "30 天";
     restriction_reason = "Reason, seen by operators only", "原因，仅操作员可见";
     restriction_invalid(reason) = "Nothing was done: {reason}.", "未执行操作：{reason}。";
-    restricted_indefinitely(kind) = "{kind} until somebody lifts it", "{kind}，直至人工解除";
+    restricted_indefinitely(kind) = "{kind} indefinitely", "{kind}，直至人工解除";
     restricted_until(kind, time, left) = "{kind} until {time} UTC, {left} left", "{kind}至 {time} UTC，剩余 {left}";
     restricted_banned = "banned", "封禁";
     restricted_muted = "muted", "禁言";
-    restricted_because(text, reason) = "{text}, because: {reason}", "{text}，原因：{reason}";
+    restricted_because(text, reason) = "{text}, reason: {reason}", "{text}，原因：{reason}";
     restricted_by(text, author) = "{text} (by {author})", "{text}（操作者：{author}）";
 }
 
@@ -75,9 +75,9 @@ mod tests {
         let one_day = Bar { until_ms: 86_400_000, reason: "spam".into(), by: "ann".into(), ..Bar::default() };
         assert_eq!(
             describe_restriction(t, Kind::Ban, &one_day, 0),
-            "banned until 1970-01-02 00:00 UTC, 24 h left, because: spam (by ann)"
+            "banned until 1970-01-02 00:00 UTC, 24 h left, reason: spam (by ann)"
         );
-        assert_eq!(describe_restriction(t, Kind::Mute, &Bar::default(), 0), "muted until somebody lifts it");
+        assert_eq!(describe_restriction(t, Kind::Mute, &Bar::default(), 0), "muted indefinitely");
         assert!(
             new_restriction("24", "spam", "ann").unwrap().until_ms > unix_ms()
                 && new_restriction("", "", "").unwrap().until_ms == 0

@@ -166,7 +166,7 @@ mod tests {
         let cause = worst_failing(&status).unwrap();
         assert_eq!(cause.name, "worker.channel@0");
         let problem = describe(Lang::English, cause);
-        assert_eq!(problem.title, "Messages wait: worker.channel@0 does not run, because it was stopped");
+        assert_eq!(problem.title, "Messages are delayed: worker.channel@0 was stopped");
         assert_eq!(problem.href, "/web/processes/worker.channel%400");
     }
 }

@@ -34,22 +34,22 @@ const MESSAGE_ID_CHARS: std::ops::RangeInclusive<usize> = 17..=64;
 texts! {
     find_title = "Find", "查找";
     find_prompt = "What are you looking for?", "要查找什么？";
-    find_prefix_heading(text) = "These begin with “{text}”", "以 “{text}” 开头的结果";
-    find_substring_heading(text) = "These have “{text}” in them", "包含 “{text}” 的结果";
-    find_no_hits(text) = "No name has “{text}” in it", "没有名称包含 “{text}”";
-    find_help = "Users, channels and processes are found by their names, a message by its id or by the number that its \
-        sender gave it.", "用户、频道和进程按名称查找；消息按 ID 或发送者的编号查找。";
+    find_prefix_heading(text) = "Names that begin with “{text}”", "以 “{text}” 开头的结果";
+    find_substring_heading(text) = "Names that contain “{text}”", "包含 “{text}” 的结果";
+    find_no_hits(text) = "No name contains “{text}”", "没有名称包含 “{text}”";
+    find_help = "Search for users, channels and processes by name, and for messages by id or client message number.",
+        "用户、频道和进程按名称查找；消息按 ID 或发送者的编号查找。";
     find_by_client_msg_no = "Look for a message with this number", "查找此编号的消息";
     find_by_sender = "Find messages by sender and time", "按发送者和时间查找消息";
     find_user_online = "user, online", "用户，在线";
     find_user = "user", "用户";
-    find_person_channel = "conversation of two", "单聊";
+    find_person_channel = "person channel", "单聊";
     find_group = "group", "群组";
     find_channel(kind) = "channel of type {kind}", "频道，类型 {kind}";
     find_process = "process", "进程";
     find_message = "message", "消息";
     find_more = "There are more results: type more characters.", "还有更多：请继续输入。";
-    find_incomplete = "Not every process answers: something may be missing. Try again.",
+    find_incomplete = "Some processes are not responding, so results may be incomplete. Try again.",
         "有进程没有响应：结果可能不完整，请重试。";
 }
 

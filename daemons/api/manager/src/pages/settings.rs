@@ -27,45 +27,49 @@ texts! {
     settings_search = "Search keys and values", "搜索键和值";
     settings_search_submit = "Search", "搜索";
     settings_all(count) = "All {count}", "全部 {count} 项";
-    settings_only_set = "Only what was set", "仅显示已设置的";
-    settings_none_set = "Nothing was set: every default holds.", "没有设置任何项，全部使用默认值。";
+    settings_only_set = "Only configured keys", "仅显示已设置的";
+    settings_none_set = "No key is set: all defaults apply.", "没有设置任何项，全部使用默认值。";
     settings_no_match(text) = "No setting has “{text}” in its key or value.", "没有键或值包含“{text}”的设置。";
     settings_key = "Key", "键";
     settings_value = "Value", "值";
     settings_default = "Default", "默认值";
-    settings_source = "From", "来源";
+    settings_source = "Source", "来源";
     settings_source_default = "default", "默认值";
-    settings_derived = "follows from others", "由其他设置得出";
+    settings_derived = "derived", "由其他设置得出";
     settings_empty = "empty", "空";
-    settings_value_pending = "another value waits for the next start of the supervisor",
+    settings_value_pending = "a new value takes effect at the next start of the supervisor",
         "新值在 supervisor 下次启动后生效";
-    settings_reload = "Read again…", "重新读取…";
-    settings_reload_title = "Read the configuration again?", "重新读取配置？";
-    settings_reload_nothing = "No key differs from the settings in force.", "没有变化的键。";
-    settings_reload_live = "at once", "立即生效";
+    settings_reload = "Reload…", "重新读取…";
+    settings_reload_title = "Reload the configuration?", "重新读取配置？";
+    settings_reload_nothing = "No key differs from the active settings.", "没有变化的键。";
+    settings_reload_live = "immediately", "立即生效";
     settings_reload_restart(names) = "after a restart of {names}", "{names} 重启后生效";
-    settings_reload_supervisor = "with the next start of the supervisor", "supervisor 下次启动后生效";
-    settings_reload_submit = "Read", "读取";
-    settings_reload_apply = "Read and restart", "读取并重启";
-    settings_reload_restarts(names) = "“Read and restart” restarts {names}, one after the other.",
+    settings_reload_supervisor = "at the next start of the supervisor", "supervisor 下次启动后生效";
+    settings_reload_submit = "Reload", "读取";
+    settings_reload_apply = "Reload and restart", "读取并重启";
+    settings_reload_restarts(names) = "“Reload and restart” restarts {names}, one after the other.",
         "“读取并重启”会依次重启 {names}。";
-    settings_reload_clients = "Clients of the gateway wait for a moment. They have to connect again only where its \
-        addresses or limits change.", "gateway 的客户端会短暂等待。只有其地址或限制改变时才需要重新连接。";
-    settings_reloaded = "The configuration was read.", "配置已读取。";
+    settings_reload_clients =
+        "Clients of the gateway pause briefly. They have to reconnect only if its addresses or limits change.",
+        "gateway 的客户端会短暂等待。只有其地址或限制改变时才需要重新连接。";
+    settings_reloaded = "The configuration was reloaded.", "配置已读取。";
     settings_log = "Log level…", "日志级别…";
-    settings_log_title = "Log more for 10 minutes?", "在 10 分钟内记录更多日志？";
+    settings_log_title = "Raise the log level for 10 minutes?", "在 10 分钟内记录更多日志？";
     settings_log_help = "After that, each process returns to its normal level. “debug” names users and channels; \
         “trace” slows a busy node.", "之后各进程会自动恢复。“debug”会记录用户和频道的名称；“trace”会使繁忙的节点变慢。";
     settings_log_process = "Process", "进程";
     settings_log_all = "all", "全部";
     settings_log_level = "Level", "级别";
-    settings_log_submit = "Log", "记录";
+    settings_log_submit = "Apply", "记录";
     settings_log_done(details) = "For 10 minutes: {details}", "10 分钟内有效：{details}";
     settings_bundle = "Support bundle", "支持信息包";
-    settings_bundle_purpose = "One file for somebody who helps you.", "提供给协助您的人的一个文件。";
-    settings_bundle_contents = "It has versions, states, events, the last 500 lines of each log, metrics and these \
-        settings. It has no message texts, no tokens and no secrets. Names of users and channels in logs are replaced \
-        by pseudonyms; look at it before you give it away.", "包含版本、状态、事件、各日志的最后 500 行、\
+    settings_bundle_purpose = "Diagnostics in one file, to attach to a support request.",
+        "提供给协助您的人的一个文件。";
+    settings_bundle_contents =
+        "It contains versions, states, events, the last 500 lines of each log, metrics and these settings, but no \
+         message texts, tokens or secrets. Names of users and channels in logs are replaced by pseudonyms. Review it \
+         before you share it.",
+        "包含版本、状态、事件、各日志的最后 500 行、\
             指标和这些设置。不包含消息内容、令牌和密钥。日志中的用户和频道名称会被替换为代号；提供给他人之前请先查看。";
     settings_bundle_submit = "Download", "下载";
     settings_failed(reason) = "Nothing was changed: {reason}", "未做任何更改：{reason}";

@@ -34,15 +34,17 @@ texts! {
     user_online = "online", "在线";
     user_offline = "offline", "离线";
     user_more = "Show more", "显示更多";
-    user_first_page = "From the beginning", "回到开头";
+    user_first_page = "First page", "回到开头";
     kick_button = "Kick…", "踢出…";
     device_system = "System", "系统";
     device_other(number) = "Device type {number}", "设备类型 {number}";
-    gateway_unresponsive = "The gateway does not say who is connected: it is being replaced, or of an earlier version. \
-        Look at Processes.", "网关未提供连接信息：可能正在重启，或版本较旧。请查看“进程”。";
-    cluster_unresponsive = "The cluster does not answer: offline users are missing here. This page goes on by itself.",
+    gateway_unresponsive =
+        "The gateway does not report its connections: it is being replaced, or runs an older version. See Processes.",
+        "网关未提供连接信息：可能正在重启，或版本较旧。请查看“进程”。";
+    cluster_unresponsive =
+        "The cluster is not responding, so offline users are missing. This page recovers automatically.",
         "cluster 没有响应：此处缺少离线用户。页面会自动恢复。";
-    worker_unresponsive(name) = "{name} does not answer: what it knows is missing here. This page goes on by itself.",
+    worker_unresponsive(name) = "{name} is not responding, so its data is missing. This page recovers automatically.",
         "{name} 没有响应：此处缺少它的数据。页面会自动恢复。";
 }
 

@@ -228,7 +228,7 @@ mod tests {
     fn request_is_described_without_secrets() {
         for (path, body, expected) in [
             ("/user/device_quit", r#"{"UID":"ann","device_flag":-1}"#, "logged ann out: all devices"),
-            ("/user/ban", r#"{"uid":"ann","seconds":86400,"reason":"spam"}"#, "banned ann for 24 h, because: spam"),
+            ("/user/ban", r#"{"uid":"ann","seconds":86400,"reason":"spam"}"#, "banned ann for 24 h, reason: spam"),
             (
                 "/channel/blacklist_add",
                 r#"{"channel_id":"g1","channel_type":2,"uids":["a","b"]}"#,

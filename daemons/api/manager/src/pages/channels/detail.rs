@@ -300,7 +300,7 @@ mod tests {
         let limits = pb::RetentionRow { max_age_s: Some(7_776_000), max_count: Some(1000), max_bytes: Some(0) };
         assert_eq!(channel_data(limits).retention_text(EN).unwrap(), "90 d · newest 1,000");
         let page = channel_data(pb::RetentionRow::default());
-        assert_eq!(page.retention_text(EN).unwrap(), "for ever");
+        assert_eq!(page.retention_text(EN).unwrap(), "unlimited");
         let read_progress = |read_seq, unread| {
             page.read_progress(&Reader { read_to_msg_seq: read_seq, unread, ..Reader::default() }, EN)
                 .unwrap_or_default()

@@ -32,48 +32,49 @@ texts! {
     plugin_no = "no", "否";
     plugin_restart = "Restart…", "重启…";
     plugin_restart_title(name) = "Restart {name}?", "重启 {name}？";
-    plugin_restart_help = "Its routes answer again after a moment. Messages wait for it until its calls time out.",
+    plugin_restart_help = "Its routes are briefly unavailable. Messages wait for the plugin until its calls time out.",
         "它的接口稍后恢复。消息会在调用时限内等待它。";
     plugin_restart_submit = "Restart", "重启";
-    plugin_start = "Start using", "启用";
-    plugin_stop = "Stop using…", "停用…";
-    plugin_stop_title(name) = "Stop using {name}?", "停用 {name}？";
-    plugin_stop_help = "Its process ends, messages pass without it, and its routes answer 400 until you start it.",
+    plugin_start = "Enable", "启用";
+    plugin_stop = "Disable…", "停用…";
+    plugin_stop_title(name) = "Disable {name}?", "停用 {name}？";
+    plugin_stop_help = "Its process stops, messages bypass it, and its routes return 400 until you enable it.",
         "进程将结束，消息不再经过它，其接口返回 400，直到重新启用。";
-    plugin_stop_submit = "Stop using", "停用";
+    plugin_stop_submit = "Disable", "停用";
     plugin_remove = "Remove…", "移除…";
     plugin_remove_title(name) = "Remove {name}?", "移除 {name}？";
-    plugin_remove_help = "Its program and its configuration are deleted. Users for whom it answers get no answers.",
+    plugin_remove_help =
+        "Its program and its configuration are deleted. Users bound to it no longer reply to messages.",
         "程序和配置将被删除。由它回复的用户不再收到回复。";
     plugin_remove_data = "Delete its data, too", "同时删除它的数据";
     plugin_remove_submit = "Remove", "移除";
     plugin_version = "Version", "版本";
     plugin_file = "Program", "程序";
-    plugin_uptime = "Runs for", "已运行";
+    plugin_uptime = "Uptime", "已运行";
     plugin_restarts = "Restarts", "重启次数";
-    plugin_methods = "Does", "功能";
-    plugin_external = "Started by hand: it is neither restarted nor ended.", "手动启动：不会被重启或结束。";
+    plugin_methods = "Methods", "功能";
+    plugin_external = "Started externally: the server neither restarts nor stops it.", "手动启动：不会被重启或结束。";
     plugin_method = "Call", "调用";
     plugin_median = "Median", "中位耗时";
-    plugin_waiting = "Waiting", "等待中";
-    plugin_dropped = "Given up", "已放弃";
-    plugin_log = "What it printed last", "最近的输出";
-    plugin_log_empty = "It has printed nothing.", "没有输出。";
-    plugin_users = "Answers for these users", "代为回复的用户";
-    plugin_users_none = "It answers for no user.", "没有由它回复的用户。";
-    plugin_users_error(reason) = "Its users cannot be read now: {reason}", "目前无法读取它的用户：{reason}";
-    plugin_users_more = "Search further", "继续查找";
+    plugin_waiting = "Queued", "等待中";
+    plugin_dropped = "Dropped", "已放弃";
+    plugin_log = "Recent output", "最近的输出";
+    plugin_log_empty = "No output.", "没有输出。";
+    plugin_users = "Bound users", "代为回复的用户";
+    plugin_users_none = "No users are bound to this plugin.", "没有由它回复的用户。";
+    plugin_users_error(reason) = "Bound users are unavailable: {reason}", "目前无法读取它的用户：{reason}";
+    plugin_users_more = "Continue searching", "继续查找";
     plugin_uid = "Uid", "用户 ID";
-    plugin_bind = "Let it answer", "由它回复";
-    plugin_unbind = "Take away", "取消";
+    plugin_bind = "Bind", "由它回复";
+    plugin_unbind = "Unbind", "取消";
     plugin_configured(name) = "{name} is configured.", "{name} 已配置。";
     plugin_configured_offline(name) = "{name} is configured. It gets the new settings when it connects.",
         "{name} 已配置，连接后生效。";
     plugin_restarted(name) = "{name} has started.", "{name} 已启动。";
-    plugin_disabled(name) = "{name} is stopped.", "{name} 已停用。";
+    plugin_disabled(name) = "{name} is disabled.", "{name} 已停用。";
     plugin_removed(name) = "{name} was removed.", "{name} 已移除。";
-    plugin_bound(name, uid) = "{name} answers for {uid}.", "{name} 现在代 {uid} 回复。";
-    plugin_unbound(name, uid) = "{name} no longer answers for {uid}.", "{name} 不再代 {uid} 回复。";
+    plugin_bound(name, uid) = "{name} is bound to {uid}.", "{name} 现在代 {uid} 回复。";
+    plugin_unbound(name, uid) = "{name} is no longer bound to {uid}.", "{name} 不再代 {uid} 回复。";
 }
 
 /// Actions that need a confirmation.

@@ -11,28 +11,31 @@ texts! {
     webhooks_intro = "Your backend is notified of every message, of offline receivers, and of users who connect or \
         disconnect. Events that it does not accept are kept and retried.",
         "后端可以收到每条消息、离线接收者和用户上下线的通知。未被接收的通知会保留等待。";
-    webhook_none = "No backend is told of messages yet", "还没有后端接收消息通知";
-    webhook_ok = "takes everything", "接收正常";
-    webhook_down(time) = "away for {time}", "离线 {time}";
-    webhook_refuses(time) = "refuses for {time}", "拒收 {time}";
+    webhook_none = "No webhooks are configured", "还没有后端接收消息通知";
+    webhook_ok = "healthy", "接收正常";
+    webhook_down(time) = "unreachable for {time}", "离线 {time}";
+    webhook_refuses(time) = "failing for {time}", "拒收 {time}";
     webhook_behind(time) = "{time} behind", "落后 {time}";
-    webhook_refuses_some(refused, requests) = "refuses {refused} of {requests} requests",
+    webhook_refuses_some(refused, requests) = "{refused} of {requests} requests failed",
         "{requests} 个请求中拒收 {refused} 个";
-    webhook_heading_refuses_some(name, refused, requests) = "{name} refuses {refused} of {requests} requests",
+    webhook_heading_refuses_some(name, refused, requests) = "{name} refused {refused} of {requests} requests",
         "{name} 在 {requests} 个请求中拒收 {refused} 个";
-    webhook_resend_advice = "They are sent again. The list below says what the backend answers.",
+    webhook_resend_advice = "They are retried. The list below shows the backend's responses.",
         "会重新发送。下方列表显示后端的响应。";
-    webhook_heading_ok(name) = "{name} takes everything", "{name} 接收正常";
-    webhook_heading_down(name, time) = "{name} has been away for {time}", "{name} 已离线 {time}";
-    webhook_heading_refuses(name, time) = "{name} has refused everything for {time}", "{name} 已拒收 {time}";
-    webhook_heading_several(count) = "{count} backends take nothing", "{count} 个后端不接收事件";
+    webhook_heading_ok(name) = "{name} is healthy", "{name} 接收正常";
+    webhook_heading_down(name, time) = "{name} has been unreachable for {time}", "{name} 已离线 {time}";
+    webhook_heading_refuses(name, time) = "{name} has refused all requests for {time}", "{name} 已拒收 {time}";
+    webhook_heading_several(count) = "{count} backends are not accepting events", "{count} 个后端不接收事件";
     webhook_heading_behind(name, time) = "{name} is {time} behind", "{name} 落后 {time}";
-    webhook_heading_dead(name) = "{name} never took some events", "{name} 有一些事件从未被接收";
-    webhook_retained_advice = "Nothing is lost: what it does not take waits, and is sent in order when it is back.",
+    webhook_heading_dead(name) = "{name} has dead letters", "{name} 有一些事件从未被接收";
+    webhook_retained_advice = "Nothing is lost: events are queued, and sent in order when the backend recovers.",
         "没有丢失：未接收的事件会保留，恢复后按顺序发送。";
-    webhook_slow_advice = "It gets the waiting events, oldest first. If it falls further behind, let it answer 200 \
-        first and work afterwards.", "积压的事件从最早的开始发送。如果继续落后，请让后端先返回 200 再处理。";
-    webhook_dead_advice = "Mend the backend, then send them again.", "修复后端后，再次发送即可。";
+    webhook_slow_advice =
+        "The backlog is sent oldest first. If it keeps growing, make the backend respond with 200 before it processes \
+         an event.",
+        "积压的事件从最早的开始发送。如果继续落后，请让后端先返回 200 再处理。";
+    webhook_dead_advice = "These events were never accepted. Fix the backend, then retry them.",
+        "修复后端后，再次发送即可。";
     webhook_backend = "Backend", "后端";
     backlog_message = "1 message", "1 条消息";
     backlog_messages(count) = "{count} messages", "{count} 条消息";
@@ -40,60 +43,61 @@ texts! {
     backlog_notices(count) = "{count} notices", "{count} 个通知";
     webhooks_unknown = "The state of webhooks is unavailable:", "目前无法获知 Webhook 的状态：";
     extension_state = "State", "状态";
-    extensions_reload_help = "Put this into the configuration file, then read it again:", "写入配置文件后重新读取：";
+    extensions_reload_help = "Add this to the configuration file, then reload it:", "写入配置文件后重新读取：";
     plugins = "Plugins", "插件";
-    plugins_unknown = "The plugin host does not answer:", "插件宿主目前没有响应：";
+    plugins_unknown = "The plugin host is not responding:", "插件宿主目前没有响应：";
     plugin_column = "Plugin", "插件";
     plugin_calls = "Calls", "调用";
     plugin_failed = "Failed", "失败";
-    plugin_p99 = "99 of 100 within", "99% 耗时";
-    plugin_folder(folder) = "Put a program (.wkp) into {folder}, or install one from its address.",
+    plugin_p99 = "p99", "99% 耗时";
+    plugin_folder(folder) = "Put a program (.wkp) into {folder}, or install one from a URL.",
         "将程序（.wkp）放入 {folder}，或通过地址安装。";
     plugin_install = "Install…", "安装…";
     plugin_install_title = "Install a plugin", "安装插件";
     plugin_install_help =
         "It runs as the server's user and can read what the server can: install only programs that you trust.",
         "它以服务器的用户身份运行，可以读取服务器能读取的内容：请只安装可信的程序。";
-    plugin_url = "Address of the program", "程序地址";
+    plugin_url = "URL of the program", "程序地址";
     plugin_install_submit = "Install", "安装";
     plugin_installed(name) = "{name} is installed.", "{name} 已安装。";
     plugin_not_installed(reason) = "Nothing was installed: {reason}", "未安装：{reason}";
-    plugins_intro = "Programs beside the server: they add routes and pages, see messages and answer users.",
+    plugins_intro =
+        "Programs that run alongside the server: they add routes and pages, process messages and reply to users.",
         "与服务器并行的程序：可以增加接口和页面、处理消息、回复用户。";
     plugin_none = "No plugin yet", "还没有插件";
     plugin_ready = "ready", "就绪";
     plugin_starting = "starting", "启动中";
-    plugin_not_running = "does not run", "未运行";
+    plugin_not_running = "not running", "未运行";
     plugin_offline = "not connected", "未连接";
-    plugin_stopped = "stopped", "已停止";
-    plugin_paused = "paused: too many calls fail", "已暂停：失败的调用过多";
+    plugin_stopped = "disabled", "已停止";
+    plugin_paused = "paused: too many failed calls", "已暂停：失败的调用过多";
     plugin_heading_ready(name) = "{name} is ready", "{name} 已就绪";
     plugin_heading_starting(name) = "{name} is starting", "{name} 正在启动";
-    plugin_heading_not_running(name) = "{name} does not run", "{name} 未运行";
+    plugin_heading_not_running(name) = "{name} is not running", "{name} 未运行";
     plugin_heading_offline(name) = "{name} is not connected", "{name} 未连接";
-    plugin_heading_stopped(name) = "{name} is stopped until you start it", "{name} 已停止，直到您启动它";
-    plugin_heading_paused(name) = "{name} is not asked: too many calls fail", "{name} 暂停调用：失败过多";
-    plugin_log_advice = "Its page shows what it printed last.", "插件页面会显示它最后的输出。";
-    extensions_ok = "Webhooks and plugins work", "Webhook 和插件工作正常";
-    extensions_none = "Nothing is connected yet", "还没有连接任何扩展";
-    extensions_unknown = "The state of webhooks or plugins is not known now", "目前无法获知 Webhook 或插件的状态";
-    extensions_hook_down = "Your hook before sending does not answer", "发送前的钩子没有响应";
-    extensions_hook_advice = "It is asked again about later messages.", "后续消息会再次询问。";
-    extensions_datasource_down = "Your backend does not say who is a member or a system account",
+    plugin_heading_stopped(name) = "{name} is disabled", "{name} 已停止，直到您启动它";
+    plugin_heading_paused(name) = "{name} is paused: too many failed calls", "{name} 暂停调用：失败过多";
+    plugin_log_advice = "Its page shows its recent output.", "插件页面会显示它最后的输出。";
+    extensions_ok = "Webhooks and plugins are healthy", "Webhook 和插件工作正常";
+    extensions_none = "No extensions are configured", "还没有连接任何扩展";
+    extensions_unknown = "The state of webhooks or plugins is unavailable", "目前无法获知 Webhook 或插件的状态";
+    extensions_hook_down = "The before-send hook is not responding", "发送前的钩子没有响应";
+    extensions_hook_advice = "It is called again for later messages.", "后续消息会再次询问。";
+    extensions_datasource_down = "Your backend is not responding to queries for members and system accounts",
         "后端没有回答谁是成员或系统账号";
-    extensions_bad_response = "What your backend answers cannot be read", "无法理解后端的应答";
-    hooks_heading = "Your backend decides", "由后端决定";
+    extensions_bad_response = "Your backend returns invalid responses", "无法理解后端的应答";
+    hooks_heading = "Hooks", "由后端决定";
     hook_purpose_send = "May this message be sent?", "这条消息可以发送吗？";
     hook_purpose_members = "Who is a member? Who is a system account?", "谁是成员？谁是系统账号？";
     hook_purpose_accounts = "Who is a system account?", "谁是系统账号？";
-    hook_state_unused = "no failure since the start", "启动以来没有失败";
-    hook_state_ok = "answers", "有响应";
-    hook_state_down = "does not answer", "无响应";
-    hook_state_bad_response(reason) = "answers in the wrong format: {reason}", "有响应，但格式不对：{reason}";
-    hook_state_down_allowing = "does not answer: messages are sent without it", "无响应：消息直接发送";
-    hook_state_down_refusing = "does not answer: messages are refused", "无响应：消息被拒绝";
+    hook_state_unused = "no failures since startup", "启动以来没有失败";
+    hook_state_ok = "healthy", "有响应";
+    hook_state_down = "not responding", "无响应";
+    hook_state_bad_response(reason) = "invalid response: {reason}", "有响应，但格式不对：{reason}";
+    hook_state_down_allowing = "not responding: messages are sent unchecked", "无响应：消息直接发送";
+    hook_state_down_refusing = "not responding: messages are refused", "无响应：消息被拒绝";
     hook_verdicts(allowed, refused, changed, timeouts) =
-        "{allowed} allowed, {refused} refused, {changed} changed, {timeouts} without an answer",
+        "{allowed} allowed, {refused} refused, {changed} changed, {timeouts} without a response",
         "允许 {allowed}，拒绝 {refused}，修改 {changed}，无响应 {timeouts}";
 }
 
@@ -295,29 +299,29 @@ mod tests {
         let half_refused = Endpoint { refused: 5, requests: 10, ..ok.clone() };
         assert_eq!(
             heading_for(std::slice::from_ref(&half_refused), &[]),
-            ("crm refuses 5 of 10 requests".into(), "warn")
+            ("crm refused 5 of 10 requests".into(), "warn")
         );
-        assert_eq!(webhook_badge(Lang::English, &half_refused, NOW_MS).text, "refuses 5 of 10 requests");
-        assert_eq!(heading_for(&[], &[]), ("Nothing is connected yet".into(), ""));
-        assert_eq!(heading_for(std::slice::from_ref(&ok), &[]), ("Webhooks and plugins work".into(), ""));
+        assert_eq!(webhook_badge(Lang::English, &half_refused, NOW_MS).text, "5 of 10 requests failed");
+        assert_eq!(heading_for(&[], &[]), ("No extensions are configured".into(), ""));
+        assert_eq!(heading_for(std::slice::from_ref(&ok), &[]), ("Webhooks and plugins are healthy".into(), ""));
         let slow = endpoint(EndpointState::Slow, false);
         assert_eq!(heading_for(&[ok.clone(), slow.clone()], &[]), ("crm is 22 min behind".into(), "warn"));
         assert_eq!(
             heading_for(&[slow, endpoint(EndpointState::Down, true)], &[]),
-            ("crm has been away for 22 min".into(), "bad")
+            ("crm has been unreachable for 22 min".into(), "bad")
         );
         let both = [endpoint(EndpointState::Down, true), endpoint(EndpointState::Down, false)];
-        assert_eq!(heading_for(&both, &[]).0, "2 backends take nothing");
+        assert_eq!(heading_for(&both, &[]).0, "2 backends are not accepting events");
         assert_eq!(
             heading_for(&[endpoint(EndpointState::Down, false)], &[]).0,
-            "crm has refused everything for 22 min"
+            "crm has refused all requests for 22 min"
         );
         assert_eq!(
             heading_for(&[Endpoint { dead: 3, ..ok }], std::slice::from_ref(&broken)),
-            ("b.wkp does not run".into(), "bad")
+            ("b.wkp is not running".into(), "bad")
         );
         let unknown = ExtensionsHealth { webhooks: None, plugins: Some(&[]), hook_down: false, no_hooks: true };
-        assert!(unknown.heading(Lang::English, NOW_MS).0.text.contains("not known"));
+        assert!(unknown.heading(Lang::English, NOW_MS).0.text.contains("unavailable"));
         let without_hook =
             ExtensionsHealth { webhooks: Some(&[]), plugins: Some(&[broken]), hook_down: true, no_hooks: false };
         assert_eq!(without_hook.heading(Lang::Chinese, NOW_MS).0.text, "发送前的钩子没有响应");

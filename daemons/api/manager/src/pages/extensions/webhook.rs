@@ -25,69 +25,69 @@ use crate::pages::{Pages, not_found, path};
 texts! {
     webhook_test = "Send a test event", "发送测试事件";
     webhook_replay = "Replay from…", "重放…";
-    webhook_replay_title(name) = "Send old messages to {name} again?", "向 {name} 重新发送旧消息？";
+    webhook_replay_title(name) = "Replay messages to {name}?", "向 {name} 重新发送旧消息？";
     webhook_replay_help =
         "They are sent alongside new messages, marked with webhook-replay: 1. Your backend must drop duplicates.",
         "旧消息与新消息并行发送，并带有 webhook-replay: 1 标记。后端需要自行去重。";
     webhook_replay_since = "Messages of the last", "最近的消息";
     webhook_replay_submit = "Replay", "重放";
-    webhook_skip = "Skip what waits…", "跳过积压…";
-    webhook_skip_title(name) = "Skip the events that wait for {name}?", "跳过等待 {name} 的事件？";
+    webhook_skip = "Skip backlog…", "跳过积压…";
+    webhook_skip_title(name) = "Skip the backlog of {name}?", "跳过等待 {name} 的事件？";
     webhook_skip_help = "It gets only new events from now on. Skipped messages can be replayed later, but notices \
         about users are lost.", "之后只接收新事件。消息稍后可以重放，用户通知将被丢弃。";
     webhook_skip_submit = "Skip", "跳过";
-    webhook_retry = "Send them again…", "再次发送…";
-    webhook_retry_title(name) = "Send again what {name} never took?", "再次发送 {name} 从未接收的事件？";
-    webhook_retry_help = "Oldest first, each once. What is refused again stays here.",
+    webhook_retry = "Retry…", "再次发送…";
+    webhook_retry_title(name) = "Retry the dead letters of {name}?", "再次发送 {name} 从未接收的事件？";
+    webhook_retry_help = "Each is sent once, oldest first. Events that are refused again stay in the list.",
         "从最早的开始，每个只发送一次。再次被拒收的会保留在这里。";
-    webhook_retry_submit = "Send again", "再次发送";
-    webhook_discard = "Remove them…", "删除…";
-    webhook_discard_title(name) = "Remove what {name} never took?", "删除 {name} 从未接收的事件？";
-    webhook_discard_help = "Your backend will never hear of them. Stored messages stay in their channels.",
+    webhook_retry_submit = "Retry", "再次发送";
+    webhook_discard = "Discard…", "删除…";
+    webhook_discard_title(name) = "Discard the dead letters of {name}?", "删除 {name} 从未接收的事件？";
+    webhook_discard_help = "Your backend will never receive these events. Stored messages stay in their channels.",
         "后端将永远收不到它们。已存储的消息仍保留在频道中。";
-    webhook_discard_submit = "Remove", "删除";
+    webhook_discard_submit = "Discard", "删除";
     webhook_address = "Address", "地址";
-    webhook_events = "Hears of", "接收事件";
-    webhook_backlog = "Waiting", "等待中";
-    webhook_no_backlog = "nothing", "无";
-    webhook_oldest(count, time) = "{count}, the oldest for {time}", "{count}，最早的已等待 {time}";
-    webhook_retention = "Kept for", "保留";
+    webhook_events = "Events", "接收事件";
+    webhook_backlog = "Backlog", "等待中";
+    webhook_no_backlog = "none", "无";
+    webhook_oldest(count, time) = "{count}, the oldest queued for {time}", "{count}，最早的已等待 {time}";
+    webhook_retention = "Retention", "保留";
     webhook_replay_label = "Replay", "重放";
-    webhook_replay_progress(count) = "messages taken so far: {count}", "已接收 {count} 条消息";
-    webhook_deliveries = "Last requests", "最近的请求";
+    webhook_replay_progress(count) = "messages delivered so far: {count}", "已接收 {count} 条消息";
+    webhook_deliveries = "Recent requests", "最近的请求";
     webhook_no_deliveries = "No request since this process started.", "进程启动后还没有请求。";
     webhook_time = "Time", "时间";
     webhook_event = "Event", "事件";
-    webhook_response = "Answer", "响应";
-    webhook_duration = "Took", "耗时";
+    webhook_response = "Response", "响应";
+    webhook_duration = "Duration", "耗时";
     webhook_size = "Size", "大小";
-    webhook_delivered = "taken", "已接收";
+    webhook_delivered = "delivered", "已接收";
     webhook_replayed = "replay", "重放";
-    webhook_dead_letters = "Never taken", "从未接收";
+    webhook_dead_letters = "Dead letters", "从未接收";
     webhook_dead_message(seq, id) = "message {seq} of {id}", "{id} 的消息 {seq}";
     webhook_dead_notice = "a notice about users", "用户通知";
-    webhook_dead_expired(count) = "messages that waited too long: {count}", "{count} 条等待过久的消息";
+    webhook_dead_expired(count) = "expired messages: {count}", "{count} 条等待过久的消息";
     webhook_attempts = "Attempts", "尝试次数";
-    webhook_dead_error(reason) = "What it never took cannot be read now: {reason}",
-        "目前无法读取从未接收的事件：{reason}";
-    oldest_first = "From the oldest", "从最早的开始";
+    webhook_dead_error(reason) = "Dead letters are unavailable: {reason}", "目前无法读取从未接收的事件：{reason}";
+    oldest_first = "First page", "从最早的开始";
     show_more = "Show more", "显示更多";
     back_to_extensions = "All extensions", "全部扩展";
-    webhook_test_ok(name, time) = "{name} took the test event in {time}.", "{name} 在 {time}内接收了测试事件。";
-    webhook_test_failed(name, reason) = "{name} did not take the test event: {reason}",
+    webhook_test_ok(name, time) = "{name} accepted the test event in {time}.", "{name} 在 {time}内接收了测试事件。";
+    webhook_test_failed(name, reason) = "{name} did not accept the test event: {reason}",
         "{name} 没有接收测试事件：{reason}";
-    webhook_replaying(name, time) = "{name} gets the messages of the last {time} again.",
+    webhook_replaying(name, time) = "Replaying the messages of the last {time} to {name}.",
         "正在向 {name} 重新发送最近 {time}的消息。";
-    webhook_skipped(name, count) = "Events passed over: {count}. {name} gets what comes from now on.",
+    webhook_skipped(name, count) = "Events skipped: {count}. {name} gets only new events from now on.",
         "已跳过 {count} 个事件，{name} 从现在开始接收新事件。";
-    webhook_discarded(count) = "Events removed: {count}.", "已删除 {count} 个事件。";
-    webhook_retried(count) = "Events taken: {count}. None is left.", "已接收 {count} 个事件，没有剩余。";
-    webhook_retry_unfinished(count) = "Events taken so far: {count}. Others are left: send them, too.",
+    webhook_discarded(count) = "Events discarded: {count}.", "已删除 {count} 个事件。";
+    webhook_retried(count) = "Events delivered: {count}. No dead letters remain.", "已接收 {count} 个事件，没有剩余。";
+    webhook_retry_unfinished(count) = "Events delivered so far: {count}. Retry again to send the rest.",
         "目前已接收 {count} 个事件。其余的可以继续发送。";
     webhook_retry_refused(count, refused, reason) =
-        "Events taken: {count}. Refused again: {refused}, because {reason}",
+        "Events delivered: {count}. Refused again: {refused}, because {reason}",
         "已接收 {count} 个事件，{refused} 个再次被拒收：{reason}";
-    webhook_retry_aborted(count, name, reason) = "Events taken: {count}. Then {name} took nothing more: {reason}",
+    webhook_retry_aborted(count, name, reason) =
+        "Events delivered: {count}. Then {name} stopped accepting them: {reason}",
         "已接收 {count} 个事件，随后 {name} 不再接收：{reason}";
     nothing_changed(reason) = "Nothing was changed: {reason}", "未做任何更改：{reason}";
 }

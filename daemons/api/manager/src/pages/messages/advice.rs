@@ -10,12 +10,12 @@ use crate::pages::path;
 
 texts! {
     advice_add_member(user, channel) = "Add {user} to {channel}", "将 {user} 加入 {channel}";
-    advice_deny_list = "Look at the deny list", "查看拒绝名单";
-    advice_allow_list = "Look at the allow list", "查看允许名单";
+    advice_deny_list = "View the deny list", "查看拒绝名单";
+    advice_allow_list = "View the allow list", "查看允许名单";
     advice_channel = "Open the channel to change that", "打开频道进行更改";
-    advice_muted = "Open the user to let him speak again", "打开用户以解除禁言";
-    advice_extensions = "Look at plugins and hooks", "查看插件和钩子";
-    advice_plugin = "Look at the plugin", "查看插件";
+    advice_muted = "Open the user's page to unmute", "打开用户以解除禁言";
+    advice_extensions = "View plugins and hooks", "查看插件和钩子";
+    advice_plugin = "View the plugin", "查看插件";
     advice_retry = "It can be sent again.", "可以重新发送。";
 }
 
@@ -67,7 +67,7 @@ mod tests {
         };
         let advise = |reason, channel| advice_for(Lang::English, &refused(reason, channel));
         let filtered = RefusedMessage { by: "wk.plugin.filter".into(), ..refused(Reason::NOT_ALLOW_SEND, ("team", 2)) };
-        let plugin = Advice::OpenPage("Look at the plugin", "/web/extensions/plugins/wk.plugin.filter".into());
+        let plugin = Advice::OpenPage("View the plugin", "/web/extensions/plugins/wk.plugin.filter".into());
         assert_eq!(advice_for(Lang::English, &filtered), Some(plugin));
         let href = |reason| match advise(reason, ("team", 2)) {
             Some(Advice::OpenPage(_, href)) => href,

@@ -18,21 +18,21 @@ use crate::pages::{Pages, path};
 const ROWS: u32 = 20;
 
 texts! {
-    receivers_title = "Who has it", "谁收到了";
-    receivers_author = "wrote it", "发送者";
-    receivers_read = "has read it", "已读";
-    receivers_online = "connected, has not read it", "在线，未读";
+    receivers_title = "Receivers", "谁收到了";
+    receivers_author = "sender", "发送者";
+    receivers_read = "read", "已读";
+    receivers_online = "online, unread", "在线，未读";
     receivers_offline = "offline, gets it when back online", "离线，上线后收到";
-    receivers_unknown = "not known now", "暂时未知";
-    receivers_find = "Go to a name", "跳转到用户名";
+    receivers_unknown = "unknown", "暂时未知";
+    receivers_find = "Find a receiver", "跳转到用户名";
     receivers_more = "Next 20", "后 20 个";
-    receivers_first = "Back to the first", "回到开头";
-    receivers_unavailable = "Who has it cannot be read for a moment.", "暂时无法读取接收情况。";
+    receivers_first = "First page", "回到开头";
+    receivers_unavailable = "The list of receivers is temporarily unavailable.", "暂时无法读取接收情况。";
     backend_label = "Backend", "业务后端";
-    backend_notified(name) = "{name} was told", "已通知 {name}";
-    backend_pending(name) = "{name} was not told yet", "尚未通知 {name}";
-    backend_dead_letters(count) = "never taken: {count}", "从未接收：{count}";
-    backend_none = "No webhook is told of messages", "没有接收消息事件的 Webhook";
+    backend_notified(name) = "{name} was notified", "已通知 {name}";
+    backend_pending(name) = "{name} has not been notified yet", "尚未通知 {name}";
+    backend_dead_letters(count) = "dead letters: {count}", "从未接收：{count}";
+    backend_none = "No webhook subscribes to messages", "没有接收消息事件的 Webhook";
 }
 
 /// A receiver.
@@ -176,7 +176,7 @@ mod tests {
             let endpoint = Endpoint { name: "crm".into(), events, oldest_ms, dead: 2, ..Endpoint::default() };
             WebhookDelivery::for_endpoint(Lang::English, &endpoint, 5_000).map(|status_text| status_text.text)
         };
-        let (notified, pending) = ("crm was told".to_owned(), "crm was not told yet".to_owned());
+        let (notified, pending) = ("crm was notified".to_owned(), "crm has not been notified yet".to_owned());
         assert_eq!(
             [status_text(&[MSG_NOTIFY], 0), status_text(&[MSG_OFFLINE], 6_000)],
             [Some(notified.clone()), Some(notified)]

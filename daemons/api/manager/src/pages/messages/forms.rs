@@ -24,12 +24,13 @@ texts! {
     message_delete_button = "Delete this message…", "删除此消息…";
     message_delete_title(seq, user, name) = "Delete message {seq} of {user} in {name}?",
         "删除 {user} 在 {name} 中的消息 {seq}？";
-    message_delete_help = "It is deleted from the disk and from every history, and nobody can bring it back. Devices \
-        that have it keep it, until your app removes it there.",
+    message_delete_help =
+        "The message is permanently deleted from disk and from the history. Devices that have received it keep it \
+         until your app removes it.",
         "消息会从磁盘和所有历史记录中删除，无法恢复。已收到的设备仍会保留，直到您的应用将其移除。";
     message_delete = "Delete message", "删除消息";
     message_deleted(user) = "The message of {user} was deleted.", "已删除 {user} 的消息。";
-    message_already_deleted = "The message was gone already.", "消息此前已被删除。";
+    message_already_deleted = "The message was already deleted.", "消息此前已被删除。";
     message_not_deleted(reason) = "Nothing was deleted: {reason}", "未删除：{reason}";
     message_recall_button = "Recall…", "撤回…";
     message_recall_title(seq, user, name) = "Recall message {seq} of {user} in {name}?",

@@ -31,17 +31,18 @@ const MINUTE_MS: i64 = 60_000;
 
 texts! {
     messages_title = "Find a message", "查找消息";
-    messages_lead = "Search by sender, by the number that the app gave the message, by channel, or by time. If \
-        trace.messages is true, recently refused messages are found too.",
+    messages_lead =
+        "Search by sender, client message number, channel or time. If trace.messages is true, recently refused \
+         messages are found too.",
         "按发送者、应用给出的消息编号、频道以及发送时间上限查找。trace.messages 为 true 时，\
          被拒绝的消息会保留一段时间。";
-    messages_found = "These messages fit", "符合条件的消息";
-    messages_from_sender(name) = "Messages of {name}", "{name} 的消息";
-    messages_none = "No message fits", "没有符合条件的消息";
-    messages_invalid_time(text) = "“{text}” is no date with a time", "“{text}” 不是有效的日期和时间";
-    messages_none_so_far = "Nothing fits so far", "目前没有找到";
-    messages_refused = "Refused lately", "最近被拒绝";
-    messages_until = "Written up to", "发送时间不晚于";
+    messages_found = "Matching messages", "符合条件的消息";
+    messages_from_sender(name) = "Messages from {name}", "{name} 的消息";
+    messages_none = "No matching messages", "没有符合条件的消息";
+    messages_invalid_time(text) = "“{text}” is not a valid date and time", "“{text}” 不是有效的日期和时间";
+    messages_none_so_far = "No matches so far", "目前没有找到";
+    messages_refused = "Recently refused", "最近被拒绝";
+    messages_until = "Sent up to", "发送时间不晚于";
     messages_to(name) = "to {name}", "发往 {name}";
     messages_stored(seq) = "message {seq} of the channel", "频道内第 {seq} 条消息";
     messages_was_refused(reason) = "refused: {reason}", "已拒绝：{reason}";

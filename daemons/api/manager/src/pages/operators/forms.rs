@@ -20,21 +20,21 @@ texts! {
     operator_changed(name) = "{name} was changed.", "已修改 {name}。";
     operator_removed(name) = "{name} was removed.", "已移除 {name}。";
     password_changed = "Your password was changed.", "您的密码已更改。";
-    password_wrong = "Nothing was changed: this is not your password.", "未更改：当前密码不正确。";
+    password_wrong = "Nothing was changed: the current password is wrong.", "未更改：当前密码不正确。";
     password_throttled(time) = "Nothing was changed: too many attempts. Try again in {time}.",
         "未更改：尝试次数过多，请在 {time}后重试。";
     password_weak = "Nothing was changed: a password has 8 to 1,000 characters.",
         "未更改：密码须为 8 至 1,000 个字符。";
     name_invalid = "Nothing was changed: a name has letters, digits, and . _ - @, 50 characters at most.",
         "未更改：用户名只能包含字母、数字和 . _ - @，最多 50 个字符。";
-    name_taken(name) = "Nothing was changed: there is a {name} already.", "未更改：{name} 已存在。";
+    name_taken(name) = "Nothing was changed: {name} already exists.", "未更改：{name} 已存在。";
     operator_missing(name) = "Nothing was changed: {name} is defined in the configuration, or no longer exists.",
         "未更改：{name} 不是在此处创建的，或已被移除。";
     operator_last_admin = "Nothing was changed: this is the last operator who may manage operators.",
         "未更改：没有其他人可以管理操作员。";
     operators_limit = "Nothing was changed: there are 200 operators already.", "未更改：已有 200 名操作员。";
     operators_failed =
-        "Nothing was changed: the list of operators cannot be read or written. The log of the api says why.",
+        "Nothing was changed: the list of operators cannot be read or written. See the api log for details.",
         "未更改：无法读取或写入操作员列表，原因见 api 日志。";
 }
 

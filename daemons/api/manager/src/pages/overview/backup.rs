@@ -12,7 +12,7 @@ const BACKUP_AGE_MS_MAX: u64 = 2 * 86_400_000;
 
 texts! {
     backup_text = "If the disk fails, everything that is not in a backup is lost.", "磁盘损坏会丢失未备份的一切。";
-    see_backup = "Make one", "如何备份";
+    see_backup = "Create a backup", "如何备份";
 }
 
 /// Returns an issue for the operator if the last backup is old, or if a production node has no backup. Test nodes do

@@ -144,7 +144,7 @@ mod tests {
             just_restarted: Some("gateway@0"),
             ..LastHour::default()
         });
-        assert!(recent.text.contains("counting") && !recent.text.contains("64"), "{recent:?}");
+        assert!(recent.text.contains("measuring") && !recent.text.contains("64"), "{recent:?}");
     }
 
     #[test]
@@ -154,9 +154,9 @@ mod tests {
             ("worker.push@0", State::Backoff, "signal 9"),
             ("plugin-host@0", State::Degraded, dependency_down),
         ]);
-        assert_eq!(title(&push), "Delivery is slow: worker.push@0 does not run");
+        assert_eq!(title(&push), "Delivery is slow: worker.push@0 is not running");
         let both = snapshot(&[("worker.push@0", State::Backoff, "signal 9"), ("gateway@0", State::Failed, "exit 78")]);
-        assert_eq!(title(&both), "Clients are not connected: gateway@0 does not run");
+        assert_eq!(title(&both), "Clients are not connected: gateway@0 is not running");
         let full = build_heading(
             EN,
             Some(&snapshot(&[("cluster@0", State::Degraded, "the disk is full")])),
@@ -165,10 +165,10 @@ mod tests {
         );
         assert_eq!(
             (full.title.as_str(), full.text.as_str()),
-            ("Messages are refused: cluster@0 works in part only", "the disk is full")
+            ("Messages are refused: cluster@0 is degraded", "the disk is full")
         );
         assert_eq!(full.cause_href.as_deref(), Some("/web/processes/cluster%400"));
-        assert!(build_heading(EN, None, &LastHour::default(), None).title.contains("supervisor does not answer"));
+        assert!(build_heading(EN, None, &LastHour::default(), None).title.contains("supervisor is not responding"));
     }
 
     #[test]
@@ -182,7 +182,10 @@ mod tests {
         let heading_for = |status: &Snapshot, nodes| build_heading(EN, Some(status), &LastHour::default(), Some(nodes));
         assert_eq!(heading_for(&snapshot(&[]), &three_nodes).title, "All clients are served by 3 nodes");
         let degraded = heading_for(&snapshot(&[]), &with_node_down);
-        assert_eq!((degraded.title.as_str(), degraded.cause_href.as_deref()), ("Node 3 is away", Some("/web/cluster")));
+        assert_eq!(
+            (degraded.title.as_str(), degraded.cause_href.as_deref()),
+            ("Node 3 is unreachable", Some("/web/cluster"))
+        );
         assert!(
             heading_for(&snapshot(&[("gateway@0", State::Failed, "exit 78")]), &with_node_down)
                 .title
@@ -190,7 +193,7 @@ mod tests {
         );
         let last_hour = LastHour { restarts: vec!["gateway@0"; 7], impact_unknown: true, ..LastHour::default() };
         let text = build_heading(EN, Some(&snapshot(&[])), &last_hour, Some(&three_nodes)).text;
-        assert!(text.contains("7 restarts") && text.contains("not known"), "{text}");
+        assert!(text.contains("7 restarts") && text.contains("is unknown"), "{text}");
     }
 
     #[test]
@@ -202,6 +205,6 @@ mod tests {
         starting.admitted = false;
         assert_eq!(title(&starting), "The node is starting");
         starting.instances[0].crash_loop = true;
-        assert_eq!(title(&starting), "Messages wait: cluster@0 keeps crashing");
+        assert_eq!(title(&starting), "Messages are delayed: cluster@0 keeps crashing");
     }
 }

@@ -286,7 +286,7 @@ mod tests {
         assert_eq!(issue_after(2_000).1, "gateway@0 keeps crashing");
         assert_eq!(
             issue_after(22_000),
-            (false, "gateway@0 has crashed several times".into(), "It works again.".into())
+            (false, "gateway@0 has crashed several times".into(), "It has recovered.".into())
         );
     }
 
@@ -298,12 +298,9 @@ mod tests {
             found.iter().map(|issue| (issue.is_urgent, issue.title.as_str(), issue.text.as_str())).collect();
         assert_eq!(
             summary[0],
-            (true, "Your hook before sending does not answer", "For now, messages are sent without a check.")
+            (true, "The before-send hook is not responding", "For now, messages are sent without a check.")
         );
-        assert!(
-            !summary[1].0 && summary[1].1.contains("cannot be read") && found[1].href == "/web/extensions",
-            "{summary:?}"
-        );
+        assert!(!summary[1].0 && summary[1].1.contains("invalid") && found[1].href == "/web/extensions", "{summary:?}");
     }
 
     #[test]
@@ -317,7 +314,7 @@ mod tests {
             collect_issues(EN, None, &Sample { free_bytes, full_in_ms, ..Sample::default() }, None)
         };
         assert!(disk_issues(Some(1 << 29), None)[0].is_urgent && !disk_issues(Some(3 << 30), None)[0].is_urgent);
-        assert_eq!(disk_issues(Some(1 << 40), Some(5 * 86_400_000))[0].title, "The disk is full in 5 d");
+        assert_eq!(disk_issues(Some(1 << 40), Some(5 * 86_400_000))[0].title, "The disk will be full in 5 d");
         assert!(disk_issues(Some(1 << 40), Some(50 * 86_400_000)).is_empty());
     }
 }

@@ -137,11 +137,11 @@ mod tests {
         let t = Lang::English;
         assert_eq!(
             explain(t, &reply(State::Ready, "", None), "api").summary,
-            "Ready for 22 min. It has not ended since it was started."
+            "Ready for 22 min, with no restarts."
         );
         let exit = LastExit { from_outside: true, signal: Some(9), ..LastExit::default() };
         let explanation = explain(t, &reply(State::Ready, "", Some(exit)), "api");
-        assert_eq!(explanation.summary, "Ready for 22 min. The one before it was killed from outside, with signal 9.");
+        assert_eq!(explanation.summary, "Ready for 22 min. The previous process was killed externally by signal 9.");
         assert_eq!(
             (explanation.severity, explanation.details.as_str(), explanation.advice),
             (Severity::Normal, "", "")
@@ -153,7 +153,7 @@ mod tests {
         let explanation = explain(Lang::English, &reply(State::Down, "not wanted, last exit 0", None), "api");
         assert_eq!(
             (explanation.summary.as_str(), explanation.details.as_str(), explanation.severity),
-            ("It was stopped by order.", "", Severity::Warning)
+            ("It was stopped by a command.", "", Severity::Warning)
         );
         assert!(explanation.advice.contains("Start it"));
     }
@@ -164,7 +164,7 @@ mod tests {
         let oom = "killed by the kernel: out of memory; next try in 12.0 s; crash loop";
         let explanation =
             explain(t, &WhyReply { cause: "oom".into(), ..reply(State::Backoff, oom, None) }, "worker.push");
-        assert_eq!(explanation.summary, "It needs more memory than it may have.");
+        assert_eq!(explanation.summary, "It exceeded its memory limit.");
         assert!(explanation.config_snippet.contains("worker.push: {memoryMax"), "{explanation:?}");
         let refused = LastExit { code: Some(78), ..LastExit::default() };
         assert_eq!(

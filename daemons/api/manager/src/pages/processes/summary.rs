@@ -120,11 +120,11 @@ mod tests {
         assert_eq!(label_for(&instance("api@0", State::Ready, "")), (Severity::Normal, "ready".into()));
         assert_eq!(
             label_for(&InstanceStatus { waits_for: "cluster@0".into(), ..instance("api@0", State::Waiting, "") }),
-            (Severity::Info, "waits for cluster@0".into())
+            (Severity::Info, "waiting for cluster@0".into())
         );
         let crashed = InstanceStatus { next_attempt_ms: Some(12_300), ..instance("api@0", State::Backoff, "") };
         assert_eq!(label_for(&crashed), (Severity::Critical, "starts in 12 s".into()));
-        assert_eq!(label_for(&InstanceStatus { held: true, ..crashed }), (Severity::Info, "held".into()));
+        assert_eq!(label_for(&InstanceStatus { held: true, ..crashed }), (Severity::Info, "on hold".into()));
         assert_eq!(
             label_for(&InstanceStatus { crash_loop: true, ..instance("api@0", State::Starting, "") }).0,
             Severity::Critical
@@ -143,13 +143,13 @@ mod tests {
         assert_eq!(heading(t, &status).0, "2 of 2 processes are ready");
         assert_eq!(most_relevant(&status).unwrap().name, "cluster@0");
         status.instances[0].set_state(State::Degraded);
-        assert_eq!(heading(t, &status).0, "Messages are refused: cluster@0 works in part only");
+        assert_eq!(heading(t, &status).0, "Messages are refused: cluster@0 is degraded");
         status.instances[0].set_state(State::Ready);
         status.instances[1].restarts = 1;
         assert_eq!(most_relevant(&status).unwrap().name, "worker.push@0");
         status.instances[1].set_state(State::Backoff);
         let (title, lead) = heading(t, &status);
-        assert_eq!(title, "Delivery is slow: worker.push@0 does not run");
+        assert_eq!(title, "Delivery is slow: worker.push@0 is not running");
         assert!(lead.contains("messages are stored"), "{lead}");
     }
 }

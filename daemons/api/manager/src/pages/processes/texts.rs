@@ -5,8 +5,8 @@ use crate::pages::lang::texts;
 texts! {
     all_ready(count) = "{count} of {count} processes are ready", "{count} 个进程全部就绪";
     some_ready(count, total) = "{count} of {total} processes are ready", "{total} 个进程中 {count} 个就绪";
-    nothing_runs = "Nothing runs", "没有进程在运行";
-    select_process_help = "Each part runs on its own. Select one to see why it is in its state.",
+    nothing_runs = "No process is running", "没有进程在运行";
+    select_process_help = "Each process runs independently. Select one to see the reason for its state.",
         "各部分独立运行。选择一项可查看其状态的原因。";
     replacing = "Processes are being replaced", "正在替换进程";
     scaling = "The number of workers is changing", "正在调整工作进程数";
@@ -15,87 +15,89 @@ texts! {
     managed_by_systemd = "This node runs on systemd units", "此节点由 systemd 单元运行";
     use_systemctl = "There is no supervisor here: this page only shows the states. Change them with these commands.",
         "此处没有 supervisor：这里只显示状态，请用以下命令操作。";
-    supervisor_down = "The supervisor does not answer", "supervisor 没有响应";
-    supervisor_down_help = "Everything else goes on without it. It is started again by systemd, or by you.",
+    supervisor_down = "The supervisor is not responding", "supervisor 没有响应";
+    supervisor_down_help = "The other processes keep running. systemd restarts it; without systemd, start it yourself.",
         "其他部分照常运行。它会由 systemd 或由您重新启动。";
 
     process = "Process", "进程";
     state_column = "State", "状态";
     last_hour = "Last hour", "过去一小时";
-    uptime_column = "Up", "运行";
+    uptime_column = "Uptime", "运行";
     crashes_column = "Crashes", "崩溃";
     memory = "Memory", "内存";
-    no_outages = "ran the whole hour", "整小时都在运行";
-    outage_count(count) = "pauses in the last hour: {count}", "过去一小时中断 {count} 次";
+    no_outages = "no outages in the last hour", "整小时都在运行";
+    outage_count(count) = "outages in the last hour: {count}", "过去一小时中断 {count} 次";
 
     ready = "ready", "就绪";
     starting = "starting", "启动中";
-    waits_for(name) = "waits for {name}", "等待 {name}";
+    waits_for(name) = "waiting for {name}", "等待 {name}";
     starts_in(time) = "starts in {time}", "{time}后启动";
-    starts_soon = "starts again", "即将重启";
-    stopping = "ends", "结束中";
-    held = "held", "已保持";
-    standby = "rests", "待命";
+    starts_soon = "restarting", "即将重启";
+    stopping = "stopping", "结束中";
+    held = "on hold", "已保持";
+    standby = "standby", "待命";
     stopped = "stopped", "已停止";
-    given_up = "given up", "已放弃";
-    degraded = "limited", "受限";
-    unresponsive = "does not answer", "无响应";
+    given_up = "failed", "已放弃";
+    degraded = "degraded", "受限";
+    unresponsive = "not responding", "无响应";
 
-    ready_for(time) = "Ready for {time}. It has not ended since it was started.", "已就绪 {time}，启动以来从未中断。";
+    ready_for(time) = "Ready for {time}, with no restarts.", "已就绪 {time}，启动以来从未中断。";
     ready_again(time, details) = "Ready for {time}. {details}", "已就绪 {time}。{details}";
-    ended_by_command = "The one before it ended by order.", "前一个进程按命令结束。";
-    ended_from_outside(signal) = "The one before it was killed from outside, with signal {signal}.",
+    ended_by_command = "The previous process was stopped by a command.", "前一个进程按命令结束。";
+    ended_from_outside(signal) = "The previous process was killed externally by signal {signal}.",
         "前一个进程被外部信号 {signal} 终止。";
-    ended_with(details) = "The one before it ended: {details}.", "前一个进程已结束：{details}。";
+    ended_with(details) = "The previous process exited: {details}.", "前一个进程已结束：{details}。";
     few_seconds = "a few seconds", "几秒";
     below_ten_s = "< 10 s", "< 10 秒";
     is_starting = "It is starting.", "正在启动。";
-    is_waiting = "It waits for others:", "正在等待其他进程：";
-    runs_degraded = "It works, but not with everything:", "它在工作，但功能受限：";
-    is_unresponsive = "It does not answer. It is replaced if this goes on.", "它没有响应。若持续下去，将被替换。";
-    is_stopping = "It finishes what it has begun, then it ends.", "它会完成已开始的工作，然后结束。";
-    is_stuck = "The kernel cannot end it. Usually a disk does not respond.", "内核无法结束它，通常是磁盘没有响应。";
-    stays_held = "It is held: nothing restarts or replaces it until you release it.",
+    is_waiting = "It is waiting for other processes:", "正在等待其他进程：";
+    runs_degraded = "It is running, but degraded:", "它在工作，但功能受限：";
+    is_unresponsive = "It is not responding, and will be replaced if this continues.",
+        "它没有响应。若持续下去，将被替换。";
+    is_stopping = "It is finishing its current work before it exits.", "它会完成已开始的工作，然后结束。";
+    is_stuck = "The kernel cannot kill it. The usual cause is an unresponsive disk.",
+        "内核无法结束它，通常是磁盘没有响应。";
+    stays_held = "It is on hold: nothing restarts or replaces it until you release it.",
         "已保持：在解除之前不会被重启或替换。";
-    is_stopped = "It was stopped by order.", "已按命令停止。";
-    is_given_up = "It was given up: another start would end the same way.", "已放弃：再次启动也会同样结束。";
+    is_stopped = "It was stopped by a command.", "已按命令停止。";
+    is_given_up = "It is not restarted, because it would fail the same way again.", "已放弃：再次启动也会同样结束。";
     crashes(count, time) = "It crashed {count} times since {time}.", "自 {time} 起崩溃 {count} 次。";
-    crashed = "It ended by itself and is started again.", "它自行结束，正在重新启动。";
+    crashed = "It exited unexpectedly and is being restarted.", "它自行结束，正在重新启动。";
 
-    cause_oom = "It needs more memory than it may have.", "它需要的内存超过上限。";
+    cause_oom = "It exceeded its memory limit.", "它需要的内存超过上限。";
     cause_config = "It refuses its configuration.", "它拒绝当前配置。";
     cause_rights = "It lacks a permission.", "它缺少权限。";
     cause_spawn = "Its program cannot be started.", "无法启动其程序。";
-    cause_hang = "It no longer answered.", "它停止了响应。";
+    cause_hang = "It stopped responding.", "它停止了响应。";
     cause_slow = "It was not ready in time.", "它没有按时就绪。";
 
-    advice_heading = "What helps", "解决办法";
+    advice_heading = "Suggested fix", "解决办法";
     help_oom = "Raise its limit in the configuration, then reload the configuration:",
         "在配置中提高上限，然后重新读取：";
-    help_config = "Its last lines name the key. Correct the file, reload it, and start the process.",
+    help_config = "Its last log lines name the key. Correct the file, reload it, and start the process.",
         "最后几行日志指出了配置项。改正文件，重新读取，然后启动进程。";
-    help_rights = "Its last lines name the file or address. Give the user of the node access to it.",
+    help_rights = "Its last log lines name the file or address. Give the node's user access to it.",
         "最后几行日志指出了文件或地址。请授予节点用户访问权限。";
     help_spawn = "Install the program again, then start the process.", "请重新安装程序，然后启动进程。";
-    help_stopped = "Start it: the work that waits for it will then continue.", "请启动它，等待它的内容会随即继续。";
+    help_stopped = "Start it, and the queued work continues.", "请启动它，等待它的内容会随即继续。";
     help_log = "The last lines of its log say what it was doing.", "日志的最后几行说明了它当时在做什么。";
-    help_slow = "Look at the disk and the load of this machine. This key gives it more time:",
+    help_slow = "Check the disk and the load of this machine. This key gives the process more time:",
         "请检查本机的磁盘和负载。以下配置项可延长时限：";
 
     next_start = "Next start", "下次启动";
     next_start_delays(time, following) = "in {time}, then after {following}", "{time}后，再下次间隔 {following}";
     open_files = "Open files", "打开的文件";
     n_of_total(count, total) = "{count} of {total}", "{count} / {total}";
-    mechanism = "Works by", "工作方式";
-    outdated = "Old", "旧版";
-    outdated_program = "It runs a program that has been replaced since.", "它运行的程序已被替换。";
+    mechanism = "Mechanism", "工作方式";
+    outdated = "Outdated", "旧版";
+    outdated_program = "It runs an older program than the installed one.", "它运行的程序已被替换。";
     outdated_config = "It has an older configuration.", "它使用较旧的配置。";
-    last_lines = "Last lines of its log", "日志最后几行";
+    last_lines = "Last log lines", "日志最后几行";
     data = "Data", "数据";
     limits = "Limits", "限制";
-    config_file_refused = "The configuration file was refused. The last good one stays in force:",
+    config_file_refused = "The configuration file was refused. The last valid one stays in effect:",
         "配置文件被拒绝，仍使用上一份有效配置：";
-    config_pending(keys) = "These keys come into force with the next start of the supervisor: {keys}",
+    config_pending(keys) = "These keys take effect at the next start of the supervisor: {keys}",
         "以下配置项在 supervisor 下次启动后生效：{keys}";
 
     back = "Back", "返回";
@@ -105,22 +107,22 @@ texts! {
     release = "Release", "解除保持";
     start_now = "Start now", "立即启动";
     kill_button = "Kill…", "终止…";
-    reload_config = "Read configuration…", "读取配置…";
+    reload_config = "Reload configuration…", "读取配置…";
     scale_button = "Scale workers…", "调整工作进程数…";
     upgrade_button = "Upgrade…", "升级…";
-    stop_upgrade = "Stop here", "到此为止";
+    stop_upgrade = "Stop upgrade", "到此为止";
 
     restart_title(name) = "Restart {name}", "重启 {name}";
     restart = "Restart", "重启";
-    restart_help = "It finishes what it has begun, ends, and starts again.", "它会完成已开始的工作，结束后重新启动。";
+    restart_help = "It finishes its current work, exits, and starts again.", "它会完成已开始的工作，结束后重新启动。";
     impact_cluster(time) = "Messages, most logins and HTTP requests wait for about {time}.",
         "消息、大多数登录和 HTTP 请求约等待 {time}。";
-    impact_gateway(count) = "{count} clients are disconnected. They connect again by themselves, most within 30 s.",
+    impact_gateway(count) = "{count} clients are disconnected. They reconnect automatically, most within 30 s.",
         "{count} 个客户端会断开，它们会自动重新连接，大多在 30 秒内。";
     impact_gateway_reexec =
-        "All clients wait for a moment. They stay connected, if the installed program can take them over.",
+        "All clients pause briefly. They stay connected if the gateway can reexec into the installed program.",
         "所有客户端会短暂等待。如果已安装的程序能够接管，它们会保持连接。";
-    impact_api(time) = "HTTP requests wait for about {time}. This page goes on by itself.",
+    impact_api(time) = "HTTP requests wait for about {time}. This page recovers automatically.",
         "HTTP 请求约等待 {time}。本页面会自动恢复。";
     impact_user(time) = "Logins and messages of its users wait for about {time}. Clients stay connected.",
         "其用户的登录和消息约等待 {time}。客户端保持连接。";
@@ -128,15 +130,14 @@ texts! {
         "发往其频道的消息约等待 {time}。客户端保持连接。";
     impact_push(time) = "Deliveries to its users wait for about {time}. Clients stay connected.",
         "对其用户的投递约等待 {time}。客户端保持连接。";
-    impact_plugins(time) = "Its plugins end and start again. Requests to them wait for about {time}.",
+    impact_plugins(time) = "Its plugins restart. Requests to them wait for about {time}.",
         "其插件会结束并重新启动。需要插件答复的内容约等待 {time}。";
 
     kill_title(name) = "Kill {name}", "终止 {name}";
     kill = "Kill", "终止";
-    kill_help =
-        "It ends at once, in the middle of its work, as in a crash. Clients stay connected and nothing is lost.",
+    kill_help = "It exits immediately, as in a crash. Clients stay connected and nothing is lost.",
         "它会像崩溃一样立即中断工作。客户端保持连接，不会丢失任何内容。";
-    kill_demo_only = "The button is there because of demo.kill: true.", "此按钮因 demo.kill: true 而出现。";
+    kill_demo_only = "This button is enabled by demo.kill: true.", "此按钮因 demo.kill: true 而出现。";
 
     scale_workers = "Scale workers", "调整工作进程数";
     scale = "Scale", "调整";
@@ -145,43 +146,46 @@ texts! {
         "工作会移交到新进程，客户端保持连接。本机有 {cores} 个核心。";
 
     upgrade = "Upgrade", "升级";
-    upgrade_help = "These processes are replaced one by one, and each is checked before the next. It stops at the \
-        first bad one; the others stay as they are.",
+    upgrade_help =
+        "These processes are replaced one by one, and each is checked before the next. The upgrade stops at the first \
+         failure and leaves the rest unchanged.",
         "以下进程逐个替换，每个验证后再继续。遇到第一个异常即停止，其余保持不变。";
-    nothing_to_upgrade = "Every process runs the installed program with the present configuration.",
+    nothing_to_upgrade = "Every process runs the installed program with the current configuration.",
         "所有进程都在运行已安装的程序和当前配置。";
     upgrade_duration(time) = "It takes about {time}.", "约需 {time}。";
-    include_gateway(count) = "Replace the gateway too: {count} clients connect again, most within 30 s",
+    include_gateway(count) = "Replace the gateway too: {count} clients reconnect, most within 30 s",
         "同时替换 gateway：{count} 个客户端会重新连接，大多在 30 秒内";
-    include_gateway_help = "The gateway is left out unless you tick it: its clients would have to connect again.",
+    include_gateway_help = "The gateway is skipped unless you select it, because its clients would have to reconnect.",
         "除非勾选，否则不替换 gateway，因为其客户端需要重新连接。";
     canary_option = "Stop after the first process, to compare", "替换第一个进程后停止，以便对比";
-    rollback_help = "The old program is no longer here. To go back, install the older version and upgrade to that.",
+    rollback_help =
+        "The old program is no longer installed. To roll back, install the older version and upgrade to it.",
         "旧程序已不在本机。如需退回，请安装旧版本，再升级到该版本。";
-    supervisor_upgrade_help = "The supervisor itself is replaced with this command; all others go on:",
+    supervisor_upgrade_help = "Upgrade the supervisor itself with this command; the other processes keep running:",
         "supervisor 本身用以下命令替换，其他进程照常运行：";
 
     clients_disconnected = "clients disconnected", "断开的客户端";
     clients_online(count) = "{count} connected", "{count} 在线";
     replaced_progress(count, total) = "{count} of {total} replaced", "已替换 {count} / {total}";
     all_replaced(count) = "Done: {count} replaced", "已替换 {count} 个进程";
-    not_all_replaced = "The upgrade stopped before its end", "升级提前停止";
+    not_all_replaced = "The upgrade did not complete", "升级提前停止";
 
     flash_restarted(name) = "{name} was restarted.", "{name} 已重启。";
     flash_restarting(name) = "{name} is being restarted.", "正在重启 {name}。";
     flash_started(name) = "{name} was started.", "{name} 已启动。";
-    flash_held(name) = "{name} is held.", "{name} 已保持。";
+    flash_held(name) = "{name} is on hold.", "{name} 已保持。";
     flash_released(name) = "{name} is released.", "{name} 已解除保持。";
     flash_killed(name) = "{name} was killed.", "{name} 已终止。";
     flash_scaled = "The number of workers is being changed.", "正在调整工作进程数。";
-    flash_upgrade_started = "The upgrade has begun.", "升级已开始。";
-    flash_upgrade_stopped = "The upgrade stops here. What was replaced stays.", "升级到此为止，已替换的保持不变。";
-    flash_failed(reason) = "This was not done: {reason}", "未执行：{reason}";
+    flash_upgrade_started = "The upgrade has started.", "升级已开始。";
+    flash_upgrade_stopped = "The upgrade is stopping. Replaced processes are not rolled back.",
+        "升级到此为止，已替换的保持不变。";
+    flash_failed(reason) = "The action failed: {reason}", "未执行：{reason}";
 
     log_title(name) = "Log of {name}", "{name} 的日志";
-    log_lead = "The newest line is the last one. The log updates by itself.", "最新一行在最后，会自动更新。";
+    log_lead = "Newest lines are at the bottom. The log updates automatically.", "最新一行在最后，会自动更新。";
     log_in_journal(command) = "The journal has the log of this process: {command}",
         "此进程的日志在 systemd 日志中：{command}";
-    no_lines = "There are no lines yet", "还没有日志";
+    no_lines = "No log lines yet", "还没有日志";
     no_such_process(name) = "There is no process {name}", "没有进程 {name}";
 }

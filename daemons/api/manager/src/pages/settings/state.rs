@@ -7,26 +7,26 @@ use wk_proto::supervisor::v1 as pb;
 use crate::pages::lang::{Lang, texts};
 
 texts! {
-    settings_applied_all = "All settings are in force", "所有设置均已生效";
-    settings_overridden(keys) = "Some settings of the file are not in force: {keys}", "文件中的部分设置未生效：{keys}";
+    settings_applied_all = "All settings are applied", "所有设置均已生效";
+    settings_overridden(keys) = "Some settings in the file are overridden: {keys}", "文件中的部分设置未生效：{keys}";
     settings_overridden_advice =
         "Flags override the environment, and the environment overrides the file. See where the values come from.",
         "命令行参数优先于环境变量，环境变量优先于文件。请查看各值的来源。";
     settings_source_overrides(source, overridden) = "{source}, although {overridden}", "{source}（但 {overridden}）";
-    settings_refused = "The configuration is refused", "配置被拒绝";
-    settings_refused_advice = "The previous settings stay in force. Correct this, then read the file again:",
+    settings_refused = "The configuration was refused", "配置被拒绝";
+    settings_refused_advice = "The previous settings stay in effect. Correct this, then reload the file:",
         "之前的配置继续有效。请修正以下内容后重新读取：";
-    settings_file_changed = "The file has changes that are not in force yet", "文件中有尚未生效的更改";
-    settings_file_changed_advice = "They were made after the file was read. Read it again to use them.",
+    settings_file_changed = "The file has changes that are not applied yet", "文件中有尚未生效的更改";
+    settings_file_changed_advice = "The file was edited after it was loaded. Reload it to apply the changes.",
         "这些更改是在读取配置之后做出的，重新读取后生效。";
     settings_outdated(names) = "Old settings are still in use by {names}", "{names} 仍在使用旧设置";
-    settings_outdated_advice = "A restart gives it the new ones: see Processes.", "重启后即可使用新设置。";
-    settings_deferred = "Some settings wait for the next start of the supervisor",
+    settings_outdated_advice = "A restart applies the new settings: see Processes.", "重启后即可使用新设置。";
+    settings_deferred = "Some settings take effect at the next start of the supervisor",
         "部分设置在 supervisor 下次启动后生效";
     settings_deferred_advice = "They are marked below. Clients notice nothing until then.",
         "已在下方标出，在此之前客户端不受影响。";
-    settings_unknown = "The settings are not known now", "目前无法获知设置";
-    settings_unknown_advice = "They come from the supervisor, which does not answer. The node goes on.",
+    settings_unknown = "The settings are unavailable", "目前无法获知设置";
+    settings_unknown_advice = "They come from the supervisor, which is not responding. The node keeps running.",
         "设置由 supervisor 提供，而它没有响应。节点继续运行。";
 }
 
@@ -171,10 +171,10 @@ mod tests {
             SupervisorReplies { settings: Ok(&settings), status: Some(status), dry_run: Some(dry_run) }.heading(t)
         };
         let (mut status, mut dry_run) = (pb::Snapshot::default(), pb::ReloadReply::default());
-        assert_eq!(heading_for(&status, &dry_run).title, "All settings are in force");
+        assert_eq!(heading_for(&status, &dry_run).title, "All settings are applied");
         status.waiting_keys = vec!["dataDir".into()];
         dry_run.changes = vec![change("dataDir", "supervisor", &[])];
-        assert!(heading_for(&status, &dry_run).title.starts_with("Some settings wait for the next start"));
+        assert!(heading_for(&status, &dry_run).title.starts_with("Some settings take effect at the next start"));
         let outdated = pb::InstanceStatus {
             name: "api@0".into(),
             pending_restart: vec!["configuration".into()],
@@ -183,7 +183,7 @@ mod tests {
         status.instances = vec![outdated];
         assert_eq!(heading_for(&status, &dry_run).title, "Old settings are still in use by api@0");
         dry_run.changes.push(change("mode", "restart", &["api"]));
-        assert_eq!(heading_for(&status, &dry_run).title, "The file has changes that are not in force yet");
+        assert_eq!(heading_for(&status, &dry_run).title, "The file has changes that are not applied yet");
         (dry_run.code, dry_run.message) = (78, "configuration refused".into());
         assert_eq!(heading_for(&status, &dry_run).problems, ["configuration refused"]);
         dry_run.problems = vec!["gateway: connIdleTime = \"x\" is refused: expected 1s to 24h (w.yaml:3)".into()];
@@ -200,13 +200,10 @@ mod tests {
         assert_eq!(describe_source(t, &root), "flag --data, although w.yaml:1 says /d");
         let settings = pb::SettingsReply { settings: vec![root], ..Default::default() };
         let overridden = SupervisorReplies { settings: Ok(&settings), status: None, dry_run: None }.heading(t);
-        assert_eq!(overridden.title, "Some settings of the file are not in force: rootDir");
+        assert_eq!(overridden.title, "Some settings in the file are overridden: rootDir");
         let reason = "away".to_owned();
         let unavailable = SupervisorReplies { settings: Err(&reason), status: None, dry_run: None }.heading(t);
-        assert_eq!(
-            (unavailable.title.as_str(), unavailable.problems),
-            ("The settings are not known now", vec![reason])
-        );
+        assert_eq!((unavailable.title.as_str(), unavailable.problems), ("The settings are unavailable", vec![reason]));
     }
 
     #[test]
@@ -222,10 +219,7 @@ mod tests {
         assert!(is_visible(&set, "", false) && !is_visible(&unset, "", false) && is_visible(&unset, "", true));
         assert!(is_visible(&unset, "IDLE", false) && is_visible(&set, "yaml", false) && !is_visible(&unset, "x", true));
         let source = |entry| describe_source(Lang::English, &entry);
-        assert_eq!(
-            [source(set), source(unset), source(entry("4m", ""))],
-            ["w.yaml:3", "default", "follows from others"]
-        );
+        assert_eq!([source(set), source(unset), source(entry("4m", ""))], ["w.yaml:3", "default", "derived"]);
     }
 
     #[test]

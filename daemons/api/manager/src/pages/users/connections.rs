@@ -17,14 +17,15 @@ texts! {
     conns_none = "No connection is open", "没有打开的连接";
     conns_one = "1 connection is open", "1 个连接已打开";
     conns_open(count) = "{count} connections are open", "{count} 个连接已打开";
-    conns_unavailable = "The gateway does not answer", "网关没有响应";
+    conns_unavailable = "The gateway is not responding", "网关没有响应";
     conns_sent = "Sent", "已发";
     conns_received = "Received", "已收";
-    conns_idle = "Quiet for", "静默";
-    conns_pending = "Waiting", "等待";
-    conns_sort = "Sort by this", "按此排序";
-    conns_legend = "Sent and received: messages of the app since its login. Waiting: what the app has not taken yet. \
-        At 8 MB the connection is closed.",
+    conns_idle = "Idle", "静默";
+    conns_pending = "Pending", "等待";
+    conns_sort = "Sort by this column", "按此排序";
+    conns_legend =
+        "Sent and received: messages of the app since its login. Pending: data that the app has not received yet. At 8 \
+         MB the connection is closed.",
         "已发、已收：客户端登录以来的消息。等待：客户端尚未接收的数据，达到 8 MB 时关闭连接。";
     conns_depth_limit = "Only the first 10,000 can be listed: choose another order, or find the user by name.",
         "仅能列出前 10,000 个：请更换排序，或按名称查找用户。";

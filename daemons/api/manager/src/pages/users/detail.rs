@@ -39,24 +39,23 @@ texts! {
     profile_offline(name) = "{name} is offline", "{name} 离线";
     profile_banned(name) = "{name} is banned", "{name} 已被封禁";
     profile_refused(name) = "{name} is offline, and a login was refused", "{name} 离线，且有登录被拒绝";
-    profile_unknown(name) = "Nobody is known as {name}", "没有名为 {name} 的用户";
-    profile_was_erased = "Everything of this name was erased:", "此用户名的全部数据已清除：";
-    profile_see_proof = "see the proof", "查看证明";
-    profile_see_erasure = "See how far it is", "查看进度";
-    profile_presence_unknown(name) = "Whether {name} is online is not known now", "暂时无法得知 {name} 是否在线";
+    profile_unknown(name) = "There is no user {name}", "没有名为 {name} 的用户";
+    profile_was_erased = "All data of this user was erased:", "此用户名的全部数据已清除：";
+    profile_see_proof = "see the report", "查看证明";
+    profile_see_erasure = "View progress", "查看进度";
+    profile_presence_unknown(name) = "The online status of {name} is unavailable", "暂时无法得知 {name} 是否在线";
     profile_ban_details(details) = "No login is accepted: {details}. Messages are kept.",
         "无法登录：{details}。消息会保留。";
     profile_mute_details(details) = "Every message of this user is refused: {details}.",
         "该用户的所有消息都会被拒绝：{details}。";
     profile_is_system = "A system account: it may write to every channel.", "系统账号：可向所有频道发送消息。";
-    profile_deny_list(count) = "Does not take messages of {count} users (deny list).",
-        "不接收 {count} 个用户的消息（黑名单）。";
+    profile_deny_list(count) = "{count} users are on the deny list.", "不接收 {count} 个用户的消息（黑名单）。";
     profile_allow_list(count) = "{count} users are on the allow list.", "白名单中有 {count} 个用户。";
     profile_no_conns = "Not connected.", "未连接。";
     profile_main_device = "main device", "主设备";
     profile_since = "since", "自";
     profile_traffic(sent, received) = "{sent} sent, {received} received", "已发 {sent}，已收 {received}";
-    profile_slow(size) = "slow: {size} wait for this device", "较慢：{size} 等待此设备接收";
+    profile_slow(size) = "slow: {size} pending for this device", "较慢：{size} 等待此设备接收";
     profile_last_refused = "Last refused logins", "最近被拒绝的登录";
     profile_logged_out = "logged out", "已登出";
     logout_other_device = "logged in on another device of this type", "在另一台同类设备上登录";
@@ -67,7 +66,7 @@ texts! {
     profile_tokens = "Tokens", "令牌";
     profile_token_set = "set", "设置于";
     profile_token_removed = "signed out", "登出于";
-    profile_no_tokens = "None is set. Apps need one where tokenAuthOn is true.",
+    profile_no_tokens = "No token is set. Apps need one if tokenAuthOn is true.",
         "未设置。仅在 tokenAuthOn 为 true 时需要。";
     profile_remove_token = "Remove…", "移除…";
     profile_messages = "Messages of this user", "此用户的消息";
@@ -78,12 +77,13 @@ texts! {
     profile_denied = "may not write here: on the deny list", "不能在此发言：在黑名单中";
     profile_newest_only(count) = "The {count} with the newest messages are shown.", "显示最新的 {count} 个会话。";
     profile_cluster_down =
-        "The cluster does not answer: tokens, lists and conversations are missing here. This page goes on by itself.",
+        "The cluster is not responding, so tokens, lists and conversations are missing. This page recovers \
+         automatically.",
         "cluster 没有响应：此处缺少令牌、名单和会话。页面会自动恢复。";
     ban_button = "Ban…", "封禁…";
-    unban_button = "Lift the ban…", "解除封禁…";
+    unban_button = "Unban…", "解除封禁…";
     mute_button = "Mute…", "禁言…";
-    unmute_button = "Let speak again…", "解除禁言…";
+    unmute_button = "Unmute…", "解除禁言…";
     send_button = "Send a message…", "发送消息…";
     erase_button = "Erase…", "清除…";
 }
@@ -487,10 +487,7 @@ mod tests {
         let stored = StoredUser { is_system: true, deny_list_len: 3, ..StoredUser::default() };
         let info = cluster::ChannelInfoRow { send_ban: true, ..Default::default() };
         let sentences = user_facts(t, &stored, &info, 0);
-        assert!(
-            sentences.len() == 3 && sentences[2] == "Does not take messages of 3 users (deny list).",
-            "{sentences:?}"
-        );
+        assert!(sentences.len() == 3 && sentences[2] == "3 users are on the deny list.", "{sentences:?}");
         assert!(user_facts(t, &StoredUser::default(), &cluster::ChannelInfoRow::default(), 0).is_empty());
     }
 }

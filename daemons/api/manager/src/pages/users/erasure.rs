@@ -21,35 +21,36 @@ texts! {
     erasure_running(name) = "{name} is being erased", "正在清除 {name}";
     erasure_continues = "You may leave this page: the erasure continues, even after a restart.",
         "可离开此页面；即使重启也会继续。";
-    erasure_not_requested(name) = "Nobody has asked to erase {name}", "没有 {name} 的清除记录";
+    erasure_not_requested(name) = "No erasure was requested for {name}", "没有 {name} 的清除记录";
     erasure_started(name) = "{name} is being erased.", "正在清除 {name}。";
-    erasure_name_mismatch = "Nothing was erased: this is not the name.", "未清除：名称不一致。";
+    erasure_name_mismatch = "Nothing was erased: the name does not match.", "未清除：名称不一致。";
     erasure_failed(reason) = "Nothing was erased: {reason}.", "未清除：{reason}。";
-    erased_heading = "What went", "已删除";
-    retained_heading = "What stays", "保留内容";
-    erasure_save_proof = "Save the proof", "保存证明";
-    erasure_back_to_user = "To the page of the user", "返回用户页面";
+    erased_heading = "Erased data", "已删除";
+    retained_heading = "Retained data", "保留内容";
+    erasure_save_proof = "Save the report", "保存证明";
+    erasure_back_to_user = "Back to the user", "返回用户页面";
     erased_messages(count, channels) = "Messages: {count}, in channels: {channels}",
         "消息：{count} 条，涉及 {channels} 个频道";
     erased_lists(count) = "Entries in member lists and allow lists: {count}", "成员、白名单中的记录：{count} 处";
     erased_devices(count) = "Devices with their tokens: {count}", "设备及其令牌：{count} 个";
-    erased_positions(count) = "Conversations, with what was read in them: {count}", "会话及其已读位置：{count} 个";
+    erased_positions(count) = "Conversations with their read positions: {count}", "会话及其已读位置：{count} 个";
     erasure_interrupted = "The node was restarted meanwhile: data erased just before the restart is not counted.",
         "期间节点曾重启：重启前最后删除的内容未计入。";
-    retained_others = "Messages that others wrote to this person stay available to their senders.",
+    retained_others = "Messages that others wrote to this user stay available to their senders.",
         "其他人发给该用户的消息，供他们查看。";
     retained_restriction = "The ban or mute, with the name.", "封禁或禁言记录及用户名。";
     retained_deny_lists = "The name on deny lists, so that an erasure does not lift a block.",
         "黑名单中的用户名，以免借此解除屏蔽。";
-    retained_audit_log = "This proof, logs, and “Who did what”, with the name.", "本证明、日志和“操作记录”中的用户名。";
+    retained_audit_log = "The name in this report, in logs and in the audit log.",
+        "本证明、日志和“操作记录”中的用户名。";
     retained_backups(time) = "Every backup from before {time} UTC.", "{time} UTC 之前的所有备份。";
     retained_last_backup(time) =
-        "The newest known backup is from {time} UTC. If you restore a backup, erase this person again.",
+        "The newest known backup is from {time} UTC. If you restore a backup, erase this user again.",
         "已知最新的备份时间为 {time} UTC。恢复该备份后请重新清除此用户。";
-    retained_elsewhere = "What clients, webhooks and plugins have kept themselves.",
+    retained_elsewhere = "Data that clients, webhooks and plugins have stored themselves.",
         "客户端、Webhook 和插件自行保存的内容。";
     proof_title(name, node) = "Erased: {name}, node {node}", "已清除：{name}，节点 {node}";
-    proof_times(requested, finished) = "Asked for {requested} UTC, done {finished} UTC",
+    proof_times(requested, finished) = "Requested {requested} UTC, finished {finished} UTC",
         "请求时间 {requested} UTC，完成时间 {finished} UTC";
 }
 

@@ -32,7 +32,7 @@ texts! {
     kick_submit = "Kick", "踢出";
     kick_done(name, device) = "{name}, {device} was kicked.", "已踢出 {name}，{device}。";
     kick_all_done(name) = "{name} was kicked from all devices.", "已将 {name} 从所有设备踢出。";
-    kick_already_offline(name) = "Nothing was done: {name} was disconnected already.", "未执行操作：{name} 已断开。";
+    kick_already_offline(name) = "Nothing was done: {name} was already disconnected.", "未执行操作：{name} 已断开。";
     token_title(name, device) = "Remove the token of {name} for {device}?", "移除 {name} 的 {device} 令牌？";
     token_help = "Its connections are closed, and it cannot log in until your backend sets a new token.",
         "相关连接会关闭，业务后端设置新令牌前无法登录。";
@@ -42,28 +42,29 @@ texts! {
     ban_help = "All devices are disconnected and cannot log in until the ban is over. Messages are kept, and others \
         may still write to this user.", "所有设备会断开，封禁结束前无法登录。消息会保留，其他人仍可向其发送消息。";
     ban_submit = "Ban", "封禁";
-    erase_title(name) = "Erase {name} for good?", "永久清除 {name}？";
-    erase_help = "This deletes all messages, tokens, list entries and read positions of this user. Others keep what \
-        they wrote. Backups keep everything that was there when they were made. Nothing brings it back.",
+    erase_title(name) = "Erase {name} permanently?", "永久清除 {name}？";
+    erase_help =
+        "This deletes all messages, tokens, list entries and read positions of this user. Messages of other users and \
+         existing backups are not changed. This cannot be undone.",
         "该用户的所有消息、令牌、名单记录和已读位置都会被删除。其他人保留自己发送的消息，\
              备份保留其创建时的全部内容。此操作无法撤销。";
     erase_confirm(name) = "To confirm, type {name}", "请输入 {name} 以确认";
     erase_submit = "Erase", "清除";
     ban_done(name) = "{name} is banned.", "已封禁 {name}。";
-    unban_title(name) = "Lift the ban of {name}?", "解除 {name} 的封禁？";
+    unban_title(name) = "Unban {name}?", "解除 {name} 的封禁？";
     unban_help = "The apps of this user may log in again.", "该用户的应用可重新登录。";
-    unban_submit = "Lift the ban", "解除封禁";
+    unban_submit = "Unban", "解除封禁";
     unban_done(name) = "{name} may log in again.", "{name} 可重新登录。";
     mute_title(name) = "Mute {name}?", "禁言 {name}？";
-    mute_help = "This user stays online and reads, but every message it sends is refused, in all channels.",
+    mute_help = "This user stays online and can read, but their messages are refused in all channels.",
         "该用户保持在线并可阅读，但在所有频道发送的消息都会被拒绝。";
     mute_submit = "Mute", "禁言";
     mute_done(name) = "{name} is muted.", "已禁言 {name}。";
-    unmute_title(name) = "Let {name} speak again?", "解除 {name} 的禁言？";
+    unmute_title(name) = "Unmute {name}?", "解除 {name} 的禁言？";
     unmute_help = "Messages of this user are accepted again, in channels where the user may write.",
         "该用户可在有权限的频道重新发言。";
-    unmute_submit = "Let speak", "解除禁言";
-    unmute_done(name) = "{name} may speak again.", "{name} 可重新发言。";
+    unmute_submit = "Unmute", "解除禁言";
+    unmute_done(name) = "{name} is no longer muted.", "{name} 可重新发言。";
     send_title(name) = "Send a message to {name}", "向 {name} 发送消息";
     send_help =
         "The app shows it in the conversation with the sender. It is stored, and waits while the user is offline.",
@@ -74,7 +75,7 @@ texts! {
     send_done(name) = "The message to {name} was sent.", "已向 {name} 发送消息。";
     send_empty = "Nothing was sent: the text was empty.", "未发送：文本为空。";
     send_failed(reason) = "The message was not sent: {reason}.", "消息未发送：{reason}。";
-    action_failed = "This was not done, or only in part: a process does not answer. Look at Processes, and try again.",
+    action_failed = "The action failed or is incomplete: a process is not responding. Check Processes, then try again.",
         "未完成或仅部分完成：有进程没有响应。请查看“进程”后重试。";
 }
 

@@ -19,15 +19,15 @@ texts! {
     users_online(count) = "{count} users are online", "{count} 个用户在线";
     one_user_online = "1 user is online", "1 个用户在线";
     nobody_online = "Nobody is online", "没有用户在线";
-    online_users_title = "Users who are online", "在线用户";
-    users_with_prefix(text) = "Users who begin with “{text}”", "以 “{text}” 开头的用户";
+    online_users_title = "Online users", "在线用户";
+    users_with_prefix(text) = "Users whose uid begins with “{text}”", "以 “{text}” 开头的用户";
     no_user_with_prefix(text) = "No user begins with “{text}”", "没有以 “{text}” 开头的用户";
     uid_placeholder = "Uid begins with …", "uid 开头……";
     users_find = "Find", "查找";
-    users_show_online = "Who is online", "查看在线用户";
-    users_show_all = "Everybody", "全部用户";
-    all_users_title = "Everybody who is online or has a token", "在线或有令牌的全部用户";
-    users_empty = "Nobody here", "没有结果";
+    users_show_online = "Online users", "查看在线用户";
+    users_show_all = "All users", "全部用户";
+    all_users_title = "All users who are online or have a token", "在线或有令牌的全部用户";
+    users_empty = "No users", "没有结果";
     user_search_help = "Search by the beginning of a uid (case-sensitive). This finds users who are connected, or for \
         whom your backend has set a token. Other users have a page too: /web/users/UID.",
         "按 uid 开头查找，区分大小写；仅限在线用户和业务后端设置过令牌的用户。其他用户也有页面：/web/users/UID。";
@@ -173,11 +173,11 @@ mod tests {
         assert_eq!(heading_for("", Some(2310), false), "2,310 users are online");
         assert_eq!(
             (heading_for("", Some(0), true), heading_for("", None, true)),
-            ("Nobody is online".to_owned(), "Users who are online".to_owned())
+            ("Nobody is online".to_owned(), "Online users".to_owned())
         );
         assert_eq!(
             (heading_for("z", None, true), heading_for("z", None, false)),
-            ("No user begins with “z”".into(), "Users who begin with “z”".into())
+            ("No user begins with “z”".into(), "Users whose uid begins with “z”".into())
         );
         assert_eq!(next_page_url("a&b", true, "a&b c"), "/web/users?q=a%26b&after=a%26b+c");
         assert_eq!(next_page_url("", true, "x"), "/web/users?all=1&after=x");

@@ -20,7 +20,7 @@ pub(super) const RECENT_MS: i64 = 3_600_000;
 
 texts! {
     refused_none = "No login was refused in the last hour", "过去一小时没有登录被拒绝";
-    refused_unknown = "Refused logins are not known now", "暂时无法得知被拒绝的登录";
+    refused_unknown = "Refused logins are unavailable", "暂时无法得知被拒绝的登录";
     refused_one = "1 user could not log in during the last hour", "过去一小时有 1 个用户无法登录";
     refused_users(count) = "{count} users could not log in during the last hour", "过去一小时有 {count} 个用户无法登录";
     refused_retention = "The last 1,024 are kept until the worker is restarted. Repetitions are counted.",
@@ -28,12 +28,12 @@ texts! {
     refused_empty = "Every login was accepted", "所有登录均已接受";
     refused_times(count) = "{count} times", "{count} 次";
     refused_once = "once", "1 次";
-    refused_resolved = "logged in by now", "现已登录";
+    refused_resolved = "has since logged in", "现已登录";
     login_error_no_token = "No token was sent", "未发送令牌";
     login_error_token_unset(device) = "No token is set for {device}", "未为 {device} 设置令牌";
     login_error_wrong_token = "Wrong token", "令牌错误";
     login_error_signed_token = "The signed token is not valid", "签名令牌无效";
-    login_error_manager_token = "The manager account came without its token", "管理账号未使用其令牌";
+    login_error_manager_token = "The manager account did not send its token", "管理账号未使用其令牌";
     login_error_bad_key = "The app's key cannot be used", "客户端密钥不可用";
     login_error_banned = "Banned", "已封禁";
     login_error_no_key = "The app sent no key, but messages are encrypted here", "客户端未发送密钥，但此处启用了加密";
@@ -63,7 +63,7 @@ texts! {
     login_fix_no_key = "Use an SDK that encrypts, or set disableEncryption: true.",
         "请使用支持加密的 SDK，或设置 disableEncryption: true。";
     login_fix_not_checked =
-        "The fault was on this node, not in the app, which tries again. If it goes on, look at Processes.",
+        "The fault was on this node, not in the app, which retries. If it persists, check Processes.",
         "故障在本节点而非客户端，客户端会重试。如持续出现，请查看“进程”。";
 }
 

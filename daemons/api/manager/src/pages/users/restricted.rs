@@ -23,8 +23,8 @@ texts! {
     restricted_title = "Bans and mutes", "封禁与禁言";
     restricted_help = "Ban or mute a user on the page of that user, and ban a channel on its page.",
         "可在用户页面封禁或禁言用户，在频道页面封禁频道。";
-    restricted_unavailable = "The cluster does not answer. Try again.", "cluster 没有响应，请重试。";
-    restricted_cluster_too_old = "This list comes when the cluster daemon has been upgraded.",
+    restricted_unavailable = "The cluster is not responding. Try again.", "cluster 没有响应，请重试。";
+    restricted_cluster_too_old = "This list is available once the cluster process has been upgraded.",
         "cluster 进程升级后可查看此列表。";
     restricted_since = "since", "自";
     restricted_lift = "Lift…", "解除…";

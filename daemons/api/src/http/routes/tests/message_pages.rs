@@ -10,7 +10,7 @@ async fn message_is_found_by_client_msg_no_and_sender() {
     assert_eq!((status, location.as_str()), (303, "/web/messages/2?channel=g1&type=2"));
     let page = get_page(&browser, "/web/messages?from=u1").await;
     assert!(
-        page.contains("Messages of u1") && page.contains("/web/messages/1?channel=g1") && !page.contains("carla"),
+        page.contains("Messages from u1") && page.contains("/web/messages/1?channel=g1") && !page.contains("carla"),
         "{page}"
     );
 }

@@ -55,7 +55,7 @@ async fn refused_logins_show_their_cause() {
         "{page}"
     );
     assert!(
-        page.contains("&#60;b&#62;") && !page.contains("<b>") && page.contains("worker.user@1 does not answer"),
+        page.contains("&#60;b&#62;") && !page.contains("<b>") && page.contains("worker.user@1 is not responding"),
         "{page}"
     );
     let page = get_page(&browser, "/web/users/u3").await;
@@ -124,7 +124,7 @@ async fn read_only_operator_sees_no_actions() {
         .request(Method::POST, "/web/users/u1/ban", &[], &format!("form={csrf_token}&rule=ban&to=%2Fweb%2Fusers%2Fu1"))
         .await;
     assert!(status == 303 && fake.commands.lock().is_empty());
-    assert!(get_page(&browser, "/web/users/u1").await.contains("You may not do this"));
+    assert!(get_page(&browser, "/web/users/u1").await.contains("Permission denied"));
 }
 
 #[tokio::test]
@@ -146,11 +146,11 @@ async fn search_redirects_on_exact_match_or_lists() {
     assert_eq!(location, "/web/messages/2134085242737135616");
     let page = get_page(&browser, "/web/find?q=u").await;
     assert!(
-        page.contains("/web/users/u1") && page.contains("/web/users/u2") && page.contains("These begin with"),
+        page.contains("/web/users/u1") && page.contains("/web/users/u2") && page.contains("Names that begin with"),
         "{page}"
     );
     let page = get_page(&browser, "/web/find?q=%3Cscript%3E").await;
-    assert!(page.contains("No name has") && !page.contains("“<script>"), "{page}");
+    assert!(page.contains("No name contains") && !page.contains("“<script>"), "{page}");
     assert!(get_page(&browser, "/web/find?q=").await.contains("What are you looking for?"));
 }
 
@@ -159,7 +159,7 @@ async fn user_is_found_with_gateways_of_older_release() {
     let (browser, _, monitor) = signed_in("ann").await;
     monitor.is_old_release.store(true, Ordering::Relaxed);
     let page = get_page(&browser, "/web/users/u2").await;
-    assert!(page.contains("u2 is online") && page.contains("of an earlier version"), "{page}");
+    assert!(page.contains("u2 is online") && page.contains("runs an older version"), "{page}");
     let page = get_page(&browser, "/web/users?q=u").await;
     assert!(page.contains("/web/users/u2") && !page.contains("offline"), "{page}");
 }

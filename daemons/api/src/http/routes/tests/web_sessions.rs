@@ -58,7 +58,7 @@ async fn pages_require_sign_in() {
     }
     assert_eq!(browser.request(Method::GET, "/web/none?parts=x", &[], "").await.0, 401);
     let (status, _, page) = browser.sign_in("ann", "no").await;
-    assert!(status == 200 && page.contains("do not belong together") && page.contains("value=\"ann\""), "{page}");
+    assert!(status == 200 && page.contains("Wrong name or password") && page.contains("value=\"ann\""), "{page}");
     let (status, location, _) = browser.sign_in("ann", "pwd").await;
     assert_eq!((status, location.as_str()), (303, "/web/none"));
     let (status, _, page) = browser.request(Method::GET, "/web/none", &[], "").await;
@@ -135,7 +135,7 @@ async fn overview_renders_without_supervisor() {
     browser.sign_in("ann", "pwd").await;
     let (status, _, page) = browser.request(Method::GET, "/web/?span=6h", &[], "").await;
     assert!(
-        status == 200 && page.contains("the supervisor does not answer") && page.contains("The last 6 hours"),
+        status == 200 && page.contains("the supervisor is not responding") && page.contains("The last 6 hours"),
         "{page}"
     );
     let (status, _, fragment) = browser.request(Method::GET, "/web/?parts=past", &[], "").await;

@@ -75,7 +75,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanize1024 }}B are free on {{ $labels.instance }}"
-          description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/space.md."
+          description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/retention.md."
 
       - alert: WuKongIMDiskFullSoon
         expr: predict_linear(wk_cluster_disk_free_bytes{job="wukongim"}[6h], 3 * 86400) < 0

@@ -104,7 +104,7 @@ tests:
           - exp_labels: {severity: critical, job: wukongim, instance: "im:5300", id: "1001", daemon: cluster, slot: "0"}
             exp_annotations:
               summary: 3GiB are free on im:5300
-              description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/space.md."
+              description: "Below storage.diskReserve (1 GB) messages are refused. How to free space: docs/retention.md."
       - {eval_time: 4m, alertname: WuKongIMDiskNearlyFull}
 
   - name: a disk shrinks by 3 GB an hour until room is made
@@ -207,7 +207,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: wukongim, instance: "im:5300", id: "1001", daemon: cluster, slot: "0"}
             exp_annotations:
-              summary: cluster@0 of im:5300 met data that it cannot read
+              summary: cluster@0 of im:5300 found data that it cannot read
               description: A bug of the server, or a damaged disk. `wkctl logs cluster` has the cause.
       - {eval_time: 3m, alertname: WuKongIMBug}
 

@@ -124,7 +124,7 @@ fn build_dispatch(
 }
 
 impl Engine {
-    /// Opens a node (`docs/cluster.md` §4) and calls `on_stage` at each [`Stage`].
+    /// Opens a node (`docs/cluster-internals.md` §4) and calls `on_stage` at each [`Stage`].
     ///
     /// # Errors
     /// [`OpenError`]. No part of the node keeps running then.

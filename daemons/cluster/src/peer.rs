@@ -1,4 +1,4 @@
-//! Connections to other nodes of the cluster, and the traffic on them (`docs/cluster.md` §13).
+//! Connections to other nodes of the cluster, and the traffic on them (`docs/cluster-internals.md` §13).
 //!
 //! Parts:
 //! - [`frame`]: frames as bytes; [`tls`]: encryption; [`handshake`]: admits only nodes of this cluster;

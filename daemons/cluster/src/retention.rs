@@ -3,7 +3,7 @@
 //! [`Sweeper`] periodically checks the channels of the groups that this node leads. [`plan`] finds the messages over a
 //! limit. [`Remover`] removes these messages, and messages that a backend asks to delete. It uses the raft log, so that
 //! every replica of a channel loses the same messages. [`Reclaimer`] rewrites files with many removed messages.
-//! [`safeguards`] protects messages that no limit may remove. Description for operators: `docs/space.md`.
+//! [`safeguards`] protects messages that no limit may remove. Description for operators: `docs/retention.md`.
 
 pub mod limits;
 pub mod plan;

@@ -1,4 +1,4 @@
-//! Deletes messages, and sets limits for their age, number and size (`docs/protocol/http.md` §7, `docs/space.md`).
+//! Deletes messages, and sets limits for their age, number and size (`docs/protocol/http.md` §7, `docs/retention.md`).
 
 use prost::Message as _;
 use wk_base::clock::unix_ms;

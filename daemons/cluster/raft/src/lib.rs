@@ -1,8 +1,9 @@
 //! Runs raft groups. This is the only crate that uses openraft.
 //!
-//! Each group has one openraft instance (`docs/cluster.md` §1, `docs/storage.md` §2, §3). No openraft type is visible
-//! outside of this crate: commands and responses are bytes, and members are node ids. All groups of a node share one
-//! log database and one writer thread. Each group has a [`StateMachine`], whose rows are in the data database.
+//! Each group has one openraft instance (`docs/cluster-internals.md` §1, `docs/storage.md` §2, §3). No openraft type is
+//! visible outside of this crate: commands and responses are bytes, and members are node ids. All groups of a node
+//! share one log database and one writer thread. Each group has a [`StateMachine`], whose rows are in the data
+//! database.
 //!
 //! [`Groups`] opens groups and answers requests of other nodes. [`Group`] proposes commands, confirms reads, and
 //! reports its state. The state machine applies commands in the order of the log.

@@ -1,4 +1,4 @@
-//! Reports to operators that replicas on this node have lost entries (`docs/cluster.md` §13).
+//! Reports to operators that replicas on this node have lost entries (`docs/cluster-internals.md` §13).
 
 use wk_raft::Group;
 
@@ -45,6 +45,6 @@ mod tests {
             describe(0, Some(at_ms), at_ms + LOSS_REPORT_PERIOD_MS - 1).starts_with("messages were lost: at 2026-12-")
         );
         assert_eq!(describe(0, Some(at_ms), at_ms + LOSS_REPORT_PERIOD_MS), "");
-        assert!(describe(1, Some(at_ms), at_ms).contains("; lacks"));
+        assert!(describe(1, Some(at_ms), at_ms).contains("; has lost"));
     }
 }

@@ -1,5 +1,5 @@
-//! Tests conversations, pending updates and recorded syncs (`docs/cluster.md` §7), with a node in this process and a
-//! real socket.
+//! Tests conversations, pending updates and recorded syncs (`docs/cluster-internals.md` §7), with a node in this
+//! process and a real socket.
 
 use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;

@@ -14,7 +14,7 @@ use crate::schema::{CLIENT_PATHS, Cluster, Config};
 use crate::unused::UNUSED_SCHEMA_KEYS;
 use crate::value::PeerNode;
 
-/// Retention limits never delete messages that are younger than this. Source: `docs/space.md` §2.
+/// Retention limits never delete messages that are younger than this. Source: `docs/retention.md` §2.
 const RETENTION_MIN: Duration = Duration::from_secs(3600);
 
 /// Minimum length of a cluster token. A shorter one could be guessed from the proofs that nodes send. Unit: bytes.

@@ -1,5 +1,5 @@
-# Three nodes on this machine, to see one of them die: `docker compose --file compose.cluster.yaml up`.
-# On machines of their own: docs/cluster.md.
+# Three nodes on this machine, to try a failover: `docker compose --file compose.cluster.yaml up`.
+# For separate machines, see docs/cluster.md.
 x-node: &node
   image: wukongim-rust
   restart: unless-stopped
@@ -7,12 +7,12 @@ x-node: &node
 x-settings: &settings
   WK_MODE: release
   WK_CLUSTER_INITNODES: 1001@node1 1002@node2 1003@node3
-  # What the nodes prove to each other. Their port 11110 is not published.
+  # Shared secret with which the nodes authenticate each other. Their port 11110 is not published.
   WK_CLUSTER_TOKEN: ${WK_CLUSTER_TOKEN:-three nodes on one machine}
 services:
   node1:
     <<: *node
-    build: .                      # once: builds of the same image side by side disturb each other
+    build: .                      # only here: parallel builds of the same image conflict
     ports:
       - "5100:5100"               # clients, TCP
       - "5200:5200"               # clients, WebSocket
@@ -20,7 +20,7 @@ services:
     environment:
       <<: *settings
       WK_CLUSTER_NODEID: "1001"
-      # Where clients reach the node, as its /route tells them.
+      # Addresses that /route of this node returns to clients.
       WK_EXTERNAL_TCPADDR: ${WK_EXTERNAL_IP:-127.0.0.1}:5100
       WK_EXTERNAL_WSADDR: ws://${WK_EXTERNAL_IP:-127.0.0.1}:5200
     volumes:

@@ -4,16 +4,17 @@ services:
     build: .
     image: wukongim-rust
     restart: unless-stopped
-    # An orderly stop ends what is under way; it takes seconds, with many clients and much data up to this.
+    # A graceful stop finishes the work in flight. It takes seconds, or up to this long with many clients and much data.
     stop_grace_period: 90s
     ports:
       - "5100:5100"               # clients, TCP
       - "5200:5200"               # clients, WebSocket
-      - "127.0.0.1:5001:5001"     # HTTP API: whoever reaches it may do everything, unless WK_MANAGERTOKEN is set
+      - "127.0.0.1:5001:5001"     # HTTP API: full access for anybody who reaches it, unless WK_MANAGERTOKEN is set
       # - "127.0.0.1:5172:5172"   # chat demo, /chatdemo; with WK_DEMO_ON
-      - "127.0.0.1:5300:5300"     # metrics, /healthz, /readyz
+      - "127.0.0.1:5300:5300"     # manager (/web/), /metrics, /healthz, /readyz
     environment:
-      # Where clients reach this machine, told by /route: `WK_EXTERNAL_IP=203.0.113.7 docker compose up`, or a line in the file .env.
+      # Address of this machine that /route returns to clients. Set it with
+      # `WK_EXTERNAL_IP=203.0.113.7 docker compose up`, or in the file .env.
       WK_EXTERNAL_IP: ${WK_EXTERNAL_IP:-127.0.0.1}
       WK_MODE: release
       # WK_TOKENAUTHON: "true"    # clients need the token set by POST /user/token. Use it in production

@@ -1,4 +1,4 @@
-# Alerts of Prometheus about WuKongIM. How to use them: docs/operate.md, "Be told when nobody looks".
+# Alerts of Prometheus about WuKongIM. How to use them: docs/operate.md, "Alerts".
 # They expect the job `wukongim`, which collects /metrics of the manager port of each node.
 groups:
   - name: wukongim

@@ -16,7 +16,7 @@ use wk_types::{Daemon, Exit};
 
 use crate::config::{Config, ConfigSource};
 use crate::engine::sys;
-use crate::resource_limits::{CLOSE_DEADLINE, FAST_DEADLINE, NOFILE_SOFT_LIMIT, QUIESCE_DEADLINE};
+use crate::limits::{CLOSE_DEADLINE, FAST_DEADLINE, NOFILE_SOFT_LIMIT, QUIESCE_DEADLINE};
 
 mod certificate;
 mod config_file;

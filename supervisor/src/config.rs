@@ -14,8 +14,8 @@ use wk_types::{Daemon, Pool};
 use crate::control::roles::{AccessPolicy, Role};
 use crate::engine::cgroup::CgroupMode;
 use crate::hash::fnv1a;
+use crate::limits::FIRST_START_TIMEOUT_MAX;
 use crate::programs::{ProgramLocation, invoked_path};
-use crate::resource_limits::FIRST_START_TIMEOUT_MAX;
 use crate::spec::NodeSpec;
 
 /// Where the configuration comes from.
@@ -505,7 +505,7 @@ mod tests {
         let text = format!("dataDir: {}", dir.path().display());
         let loaded = wk_config::load(&Inputs { file: Some(("w.yaml", &text)), ..Inputs::default() }).unwrap();
         let max = || spec(&loaded.config).daemons[&Daemon::Cluster].start_timeout_max;
-        assert_eq!(max(), crate::resource_limits::START_TIMEOUT_MAX);
+        assert_eq!(max(), crate::limits::START_TIMEOUT_MAX);
         std::fs::create_dir(dir.path().join("cluster")).unwrap();
         std::fs::write(dir.path().join("cluster/restored"), "{}").unwrap();
         assert_eq!(max(), FIRST_START_TIMEOUT_MAX);

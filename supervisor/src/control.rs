@@ -20,8 +20,7 @@ use wk_types::{Daemon, Exit, InstanceName};
 use crate::config::LoadError;
 use crate::control::roles::Actor;
 use crate::engine::{InstanceCommand, Snapshot};
-use crate::error_chain::format_chain;
-use crate::resource_limits::{METRICS_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
+use crate::limits::{METRICS_TIMEOUT, RESTART_DELAY_MAX, STREAM_QUEUE_MAX};
 use crate::table::{InstanceView, NodeState, OpKind, Refusal, Request, State, severity};
 use shared::BoxStream;
 

@@ -30,11 +30,11 @@ use crate::control::{AuthGuard, ControlService, ControlState, NodeService, ident
 use crate::engine::cgroup::Cgroups;
 use crate::engine::control_sockets::{SocketKind, connections};
 use crate::engine::{Engine, EngineParts, sandbox, sys};
+use crate::limits::{COMMANDS_MAX, EVENTS_QUEUE_MAX, NOFILE_SOFT_LIMIT};
 use crate::metrics::Counters;
 use crate::node_dirs::{NodeDirs, NodeDirsError};
 use crate::observe::events::{EventHub, Journal};
 use crate::observe::logs;
-use crate::resource_limits::{COMMANDS_MAX, EVENTS_QUEUE_MAX, NOFILE_SOFT_LIMIT};
 use crate::systemd::notify::{self, Notifier, PassedFds};
 use crate::table::plan::StartEstimates;
 use crate::table::{OpKind, ProcessTable, Request};

@@ -8,7 +8,7 @@ use wk_config::{DaemonPolicy, LivenessPolicy, Restart};
 use wk_node::dependencies;
 use wk_types::{Daemon, Pool};
 
-use crate::resource_limits::{
+use crate::limits::{
     HARD_STOP_TIMEOUT, START_TIMEOUT_MAX, STOP_TIMEOUT, TERM_DEADLINE, TERM_DEADLINE_CLUSTER, TERM_DEADLINE_GATEWAY,
 };
 use crate::table::cause::{Cause, Exit};
@@ -62,7 +62,7 @@ pub struct NodeSpec {
     /// Daemons in the order of [`Daemon::ALL`], which is the order of a start.
     pub daemons: BTreeMap<Daemon, DaemonSpec>,
     /// Time limit for a stop of the whole node. After it, each step gets only
-    /// [`crate::resource_limits::FAST_DEADLINE`].
+    /// [`crate::limits::FAST_DEADLINE`].
     pub stop_timeout: Duration,
     /// Number of processes that may start at the same time. Not set: no limit.
     pub start_parallelism: Option<NonZeroU16>,

@@ -20,8 +20,8 @@ use wk_proto::lifecycle::v1::ActivateReply;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
 
+use crate::limits::{ABORT_GRACE, FAST_DEADLINE, KILL_GRACE};
 use crate::observe::timing::StartTiming;
-use crate::resource_limits::{ABORT_GRACE, FAST_DEADLINE, KILL_GRACE};
 use crate::spec::NodeSpec;
 use crate::table::backoff::Time;
 use crate::table::bucket_ownership::BucketOwners;

@@ -30,7 +30,7 @@ pub use part_writer::PartResult;
 
 use crate::config::Config;
 use crate::ids::IdService;
-use crate::read_counts::{Priority, ReadPool};
+use crate::read_pool::{Priority, ReadPool};
 use crate::rpc::Dispatcher;
 use part_writer::{DiskGuard, PartSink, PartWriter};
 

@@ -35,7 +35,7 @@ use crate::node::{
 };
 use crate::peer::join::{self, JoinError};
 use crate::peer::{LinkSettings, Links};
-use crate::read_counts::{Priority, ReadPool};
+use crate::read_pool::{Priority, ReadPool};
 use crate::retention::{Remover, Sweeper};
 use crate::rpc::admin::AdminService;
 use crate::rpc::nodes::NodesService;

@@ -39,7 +39,7 @@ pub mod memory;
 pub mod metrics;
 pub mod node;
 pub mod peer;
-pub mod read_counts;
+pub mod read_pool;
 pub mod response;
 pub mod retention;
 pub mod rpc;

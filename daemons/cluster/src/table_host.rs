@@ -34,8 +34,8 @@ use wk_proto::node::v1::node_table_server::{NodeTable, NodeTableServer};
 use wk_rpc::ServeOptions;
 use wk_rpc::serve::ServeError;
 use wk_rpc::table::NODE_SOCKET;
-use wk_types::{Daemon, Incarnation, InstanceName, Pool, unit_status};
 use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_types::{Daemon, Incarnation, InstanceName, Pool, unit_status};
 
 use members::{JoinRefusal, LocalMembers, MemberId};
 use probe::ProbeTarget;

@@ -246,9 +246,7 @@ pub(crate) fn reason(instance: &pb::InstanceStatus) -> String {
     // During a backoff, the reason names the crash loop already.
     parts.extend((instance.crash_loop && instance.state() != State::Backoff).then(|| "crash loop".to_owned()));
     parts.extend((instance.held && !instance.why.contains(HELD_REASON)).then(|| HELD_REASON.to_owned()));
-    parts.extend(
-        (!instance.means_why.is_empty()).then(|| format!("uses {}: {}", instance.means, instance.means_why)),
-    );
+    parts.extend((!instance.means_why.is_empty()).then(|| format!("uses {}: {}", instance.means, instance.means_why)));
     parts.extend(is_gateway_full(instance).then(|| GATEWAY_FULL_MESSAGE.to_owned()));
     if !instance.pending_restart.is_empty() {
         parts.push(format!("pending restart: {} changed", instance.pending_restart.join(" and ")));

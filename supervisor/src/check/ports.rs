@@ -16,7 +16,7 @@ use super::run_as::RunAs;
 use crate::config::{Config, PublicAddr};
 use crate::engine::listeners::bind_socket;
 use crate::engine::proc;
-use crate::resource_limits::LISTEN_BACKLOG;
+use crate::limits::LISTEN_BACKLOG;
 
 /// A process with a listening socket.
 #[derive(Debug, Clone, PartialEq, Eq)]

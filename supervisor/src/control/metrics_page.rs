@@ -3,8 +3,8 @@
 use wk_ctl::event_format::state_name;
 
 use super::ControlState;
+use crate::limits::METRICS_TIMEOUT;
 use crate::metrics::merge;
-use crate::resource_limits::METRICS_TIMEOUT;
 use crate::table::{InstanceView, State};
 
 impl ControlState {

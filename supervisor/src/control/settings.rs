@@ -15,8 +15,8 @@ use wk_types::{Exit, InstanceName};
 use super::ControlState;
 use crate::config::Config;
 use crate::control::roles::Actor;
+use crate::limits::METRICS_TIMEOUT;
 use crate::observe::events::{EventCause, new_event};
-use crate::resource_limits::METRICS_TIMEOUT;
 use crate::table::Refusal;
 
 /// Longest time for which a log level can be changed.

@@ -17,11 +17,9 @@ use wk_proto::supervisor::v1 as pb;
 
 use crate::engine::Snapshot;
 use crate::engine::blocking::run_blocking;
+use crate::limits::{LOG_FOLLOW_BYTES, LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL};
 use crate::observe::events::EventHub;
 use crate::observe::logs;
-use crate::resource_limits::{
-    LOG_FOLLOW_BYTES, LOG_FOLLOW_INTERVAL, LOG_LINES_MAX, LOG_STREAM_FILES_MAX, STATUS_INTERVAL,
-};
 
 /// Stream of snapshots: one now, one after each change, and at least one every [`STATUS_INTERVAL`].
 pub(super) fn watch_snapshots(snapshot: watch::Receiver<Arc<Snapshot>>) -> impl Stream<Item = Arc<Snapshot>> {
@@ -231,7 +229,7 @@ mod tests {
         let reader =
             tokio::spawn(stream_events(hub.clone(), pb::EventsRequest { follow: true, ..Default::default() }, tx));
         assert_eq!(rx.recv().await.unwrap().unwrap().seq, 1, "it has subscribed");
-        let pushed = crate::resource_limits::EVENT_LAG_MAX as u64 + 100;
+        let pushed = crate::limits::EVENT_LAG_MAX as u64 + 100;
         for _ in 0..pushed {
             hub.push(pb::Event::default());
         }

@@ -12,8 +12,8 @@ use wk_proto::cluster::v1::nodes_client::NodesClient;
 use wk_types::{Daemon, Exit, features};
 
 use super::ControlState;
+use crate::limits::CALL_TIMEOUT;
 use crate::observe::sampler::has_binary_changed;
-use crate::resource_limits::CALL_TIMEOUT;
 use crate::table::{OpKind, Refusal, State};
 
 /// Timeout for a program that prints its features.

@@ -13,7 +13,7 @@ use wk_base::file::ignore_not_found;
 use wk_config::DaemonPolicy;
 use wk_types::InstanceName;
 
-use crate::resource_limits::CGROUP_EMPTY_TIMEOUT;
+use crate::limits::CGROUP_EMPTY_TIMEOUT;
 
 mod delegation;
 

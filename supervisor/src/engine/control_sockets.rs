@@ -21,8 +21,8 @@ use wk_base::file::ignore_not_found;
 
 use crate::config::Config;
 use crate::engine::Command;
+use crate::limits::{ACCEPT_ERROR_BACKOFF, CONTROL_BACKLOG, SOCKET_CHECK_INTERVAL};
 use crate::node_dirs::NodeDirs;
-use crate::resource_limits::{ACCEPT_ERROR_BACKOFF, CONTROL_BACKLOG, SOCKET_CHECK_INTERVAL};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SocketKind {

@@ -4,8 +4,8 @@ use wk_ctl::event_format::KIND_CRASH_LOOP;
 use wk_types::InstanceName;
 
 use super::Engine;
+use crate::limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
 use crate::observe::events;
-use crate::resource_limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
 use crate::table::cause::Cause;
 use crate::table::{OpKind, Request};
 

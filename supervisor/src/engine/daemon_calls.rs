@@ -13,7 +13,7 @@ use wk_proto::lifecycle::v1::{
 };
 
 use crate::engine::ProcessEventSender;
-use crate::resource_limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_TIMEOUT};
+use crate::limits::{CALL_TIMEOUT, HEALTH_RETRY_DELAY, REEXEC_TIMEOUT};
 use crate::table::{ProcessEvent, ReexecOutcome};
 
 /// Tells the daemon that the daemons it requires are Ready, and retries until it answers. Then keeps reporting what its

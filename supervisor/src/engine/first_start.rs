@@ -6,7 +6,7 @@ use wk_base::backoff::Backoff;
 use wk_types::Exit;
 
 use super::Engine;
-use crate::resource_limits::START_BACKOFF;
+use crate::limits::START_BACKOFF;
 
 /// State of the first start while it is in progress.
 #[derive(Debug)]

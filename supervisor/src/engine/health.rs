@@ -20,8 +20,8 @@ use wk_types::Daemon;
 
 use crate::engine::ProcessEventSender;
 use crate::engine::proc;
+use crate::limits::{HEALTH_GRACE, HEALTH_RETRY_DELAY};
 use crate::metrics::Counters;
-use crate::resource_limits::{HEALTH_GRACE, HEALTH_RETRY_DELAY};
 use crate::table::{ProbeResult, ProcessEvent};
 
 /// Health service that reports whether a daemon can take work.

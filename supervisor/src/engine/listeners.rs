@@ -9,7 +9,7 @@ use wk_types::Daemon;
 
 use crate::config::PublicAddr;
 use crate::engine::proc;
-use crate::resource_limits::LISTEN_BACKLOG;
+use crate::limits::LISTEN_BACKLOG;
 use crate::systemd::notify::PassedFds;
 use crate::takeover::adopt::socket_inode;
 use crate::takeover::process_registry::ListenerRecord;

@@ -8,7 +8,7 @@ use wk_base::clock::{micros, millis};
 use wk_proto::supervisor::v1 as pb;
 
 use crate::control::roles::Actor;
-use crate::resource_limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
+use crate::limits::{OP_EVENTS_MAX, OP_HISTORY_MAX, OPS_DONE_MAX};
 use crate::table::Request;
 
 /// Interval between two lines of progress.

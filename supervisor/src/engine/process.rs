@@ -13,7 +13,7 @@ use wk_ctl::resource_usage::read_usage;
 use crate::engine::cgroup::Leaf;
 use crate::engine::proc;
 use crate::engine::sys;
-use crate::resource_limits::EXIT_STATUS_TIMEOUT;
+use crate::limits::EXIT_STATUS_TIMEOUT;
 use crate::table::cause::Exit;
 use crate::table::{ActivitySample, TerminationStep};
 use crate::takeover::{marker, orphans};

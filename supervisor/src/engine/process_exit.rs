@@ -6,7 +6,7 @@ use rustix::process::{Resource, getrlimit};
 use wk_types::{Daemon, Exit, InstanceName};
 
 use super::Engine;
-use crate::resource_limits::FDS_PER_INSTANCE;
+use crate::limits::FDS_PER_INSTANCE;
 use crate::systemd::notify::PassedFds;
 use crate::table::{ProcessEvent, Refusal};
 use crate::takeover::adopt;

@@ -12,9 +12,9 @@ use wk_types::{Daemon, InstanceName};
 
 use super::{Engine, Snapshot};
 use crate::control::roles::Actor;
+use crate::limits::ADOPT_CONFIRM_TIMEOUT;
 use crate::observe::events::{EventCause, new_event};
 use crate::observe::timing::StartTiming;
-use crate::resource_limits::ADOPT_CONFIRM_TIMEOUT;
 use crate::table::NodeState;
 use crate::table::backoff::Time;
 

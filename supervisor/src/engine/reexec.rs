@@ -14,8 +14,8 @@ use wk_types::Exit;
 use super::{Engine, Msg};
 use crate::control::roles::Actor;
 use crate::engine::control_sockets::SocketKind;
+use crate::limits::REEXEC_TRIAL_TIMEOUT;
 use crate::observe::events::EventCause;
-use crate::resource_limits::REEXEC_TRIAL_TIMEOUT;
 use crate::table::Refusal;
 use crate::takeover::reexec::{Handover, ReexecContext};
 

@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::os::fd::OwnedFd;
 
-use crate::resource_limits::{RESERVED_LOW_FDS, SPARE_FDS};
+use crate::limits::{RESERVED_LOW_FDS, SPARE_FDS};
 
 #[derive(Debug)]
 pub(super) struct SpareFds(Vec<OwnedFd>);

@@ -15,7 +15,7 @@ use rustix::process::{Pid, Resource, Rlimit, WaitId, WaitIdOptions, waitid};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-use crate::resource_limits::RESERVED_LOW_FDS;
+use crate::limits::RESERVED_LOW_FDS;
 
 /// A program to execute in a child. Everything is prepared in advance, because until its exec the child shares the
 /// supervisor's memory and may only make system calls.

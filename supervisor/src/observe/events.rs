@@ -22,8 +22,8 @@ use wk_proto::supervisor::v1 as pb;
 use wk_telemetry::Damaged;
 
 use crate::control::roles::Peer;
+use crate::limits::{EVENT_FILE_BYTES_MAX, EVENT_LAG_MAX, EVENT_RING_CAPACITY};
 use crate::metrics::Counters;
-use crate::resource_limits::{EVENT_FILE_BYTES_MAX, EVENT_LAG_MAX, EVENT_RING_CAPACITY};
 use crate::table::OpKind;
 
 use coalesce::Coalescer;

@@ -12,7 +12,7 @@ pub use recreate::{LogWriter, writers};
 pub use rotate::maintain;
 
 use crate::config::Config;
-use crate::resource_limits::{LOG_LINES_MAX, LOG_READ_BYTES_MAX, LOG_TAIL_BYTES, LOG_TAIL_LINES};
+use crate::limits::{LOG_LINES_MAX, LOG_READ_BYTES_MAX, LOG_TAIL_BYTES, LOG_TAIL_LINES};
 
 /// Position in a log file. If the file was replaced or emptied since then, all its content is newer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use wk_base::file;
 
+use crate::limits::START_HISTORY_MAX;
 use crate::observe::timing::StartTiming;
-use crate::resource_limits::START_HISTORY_MAX;
 
 /// Recorded starts, and their file.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::resource_limits::{ACTIVITY_SAMPLE_INTERVAL, ACTIVITY_UNITS_MIN, ACTIVITY_WINDOW};
+use crate::limits::{ACTIVITY_SAMPLE_INTERVAL, ACTIVITY_UNITS_MIN, ACTIVITY_WINDOW};
 use crate::table::backoff::Time;
 
 /// Activity of a process, as measured by the kernel.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use wk_config::BackoffPolicy;
 
-use crate::resource_limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
+use crate::limits::{CRASH_LOOP_COUNT, CRASH_LOOP_WINDOW};
 
 /// Time since the supervisor started, monotonic.
 pub type Time = Duration;

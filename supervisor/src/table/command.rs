@@ -13,7 +13,7 @@ use wk_types::{Daemon, Exit, InstanceName};
 
 use super::phase::Phase;
 use super::{Action, Instance, OpKind, OpResult, ProcessTable, QueuedRequest, Refusal, Request};
-use crate::resource_limits::{OPS_WAITING_MAX, SLOTS_MAX};
+use crate::limits::{OPS_WAITING_MAX, SLOTS_MAX};
 use crate::table::backoff::Time;
 
 impl Refusal {

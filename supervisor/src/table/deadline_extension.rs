@@ -10,7 +10,7 @@ use std::time::Duration;
 use wk_types::InstanceName;
 
 use super::{Action, LiveProcess, ProcessTable, TerminationStep};
-use crate::resource_limits::{ACTIVITY_SAMPLE_INTERVAL, WAIT_REPORT_INTERVAL};
+use crate::limits::{ACTIVITY_SAMPLE_INTERVAL, WAIT_REPORT_INTERVAL};
 use crate::table::backoff::Time;
 
 impl ProcessTable {

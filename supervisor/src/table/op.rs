@@ -12,8 +12,8 @@ use super::{
     Action, InFlightCounts, InactiveState, Instance, OpKind, OpResult, ProcessTable, Request, State, StopOutcome,
     TerminationStep,
 };
+use crate::limits::{CLOSE_DEADLINE, FAST_DEADLINE, OPTIONAL_GRACE, QUIESCE_DEADLINE, START_ATTEMPTS};
 use crate::observe::timing::StartTiming;
-use crate::resource_limits::{CLOSE_DEADLINE, FAST_DEADLINE, OPTIONAL_GRACE, QUIESCE_DEADLINE, START_ATTEMPTS};
 use crate::table::backoff::Time;
 
 /// A running operation.

@@ -9,8 +9,8 @@ use wk_proto::supervisor::v1::{PlanReply, PlanStep};
 use wk_types::{Daemon, InstanceName};
 
 use super::{Instance, OpKind, ProcessTable, Refusal, Request};
+use crate::limits::{FAST_DEADLINE, QUIESCE_DEADLINE, TERM_DEADLINE};
 use crate::observe::timing::StartTiming;
-use crate::resource_limits::{FAST_DEADLINE, QUIESCE_DEADLINE, TERM_DEADLINE};
 
 mod roll;
 

@@ -11,7 +11,7 @@ use super::{
     Action, InactiveState, LastExit, LineKind, LiveProcess, Measurement, ProbeResult, ProcessEvent, ProcessTable,
     StopOutcome, Termination, TerminationStep,
 };
-use crate::resource_limits::MIN_READY_TIME;
+use crate::limits::MIN_READY_TIME;
 use crate::table::backoff::{Crash, Time};
 use crate::table::cause::{Cause, Exit};
 

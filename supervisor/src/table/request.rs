@@ -7,8 +7,8 @@ use wk_ctl::quiesce::InFlightCounts;
 use wk_proto::supervisor::v1 as pb;
 use wk_types::{Daemon, InstanceName};
 
+use crate::limits::MIN_READY_TIME;
 use crate::observe::timing::StartTiming;
-use crate::resource_limits::MIN_READY_TIME;
 
 /// Kind of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::resource_limits::{RESTART_WINDOW, RESTARTS_PER_WINDOW_MAX};
+use crate::limits::{RESTART_WINDOW, RESTARTS_PER_WINDOW_MAX};
 use crate::table::backoff::Time;
 
 #[derive(Debug)]

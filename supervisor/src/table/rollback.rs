@@ -7,7 +7,7 @@ use wk_types::{Exit, InstanceName};
 
 use super::phase::Phase;
 use super::{InactiveState, Instance, LiveProcess, Op, OpKind, ProcessTable, Request};
-use crate::resource_limits::FAILURE_GRACE;
+use crate::limits::FAILURE_GRACE;
 use crate::table::backoff::Time;
 
 impl Op {

@@ -17,7 +17,7 @@ use wk_types::{Daemon, Exit, InstanceName};
 use super::op::Op;
 use super::phase::{Phase, Replacement, Roll, Surge};
 use super::{Instance, LiveProcess, OpKind, ProcessTable, Refusal, Request};
-use crate::resource_limits::SLOTS_MAX;
+use crate::limits::SLOTS_MAX;
 
 /// Reason why a daemon can never have two processes.
 fn singleton_reason(daemon: Daemon) -> &'static str {

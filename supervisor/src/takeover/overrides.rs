@@ -2,7 +2,6 @@
 //! equals the configured size, or when the configured size changes.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::io;
 use std::path::PathBuf;
 
@@ -12,7 +11,7 @@ use wk_telemetry::{Damaged, read_text_or_report};
 use wk_types::Daemon;
 
 use crate::config::Config;
-use crate::resource_limits::SLOTS_MAX;
+use crate::limits::SLOTS_MAX;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
@@ -94,7 +93,7 @@ mod tests {
         assert_eq!(open().effective(&configured), slots);
         assert!(open().effective(&BTreeMap::from([(channel, 2)])).is_empty(), "the changed configuration wins");
         for text in ["{", r#"{"api":{"slots":3,"configured":1},"worker.channel":{"slots":9999,"configured":1}}"#] {
-            fs::write(&path, text).unwrap();
+            std::fs::write(&path, text).unwrap();
             assert!(open().effective(&configured).is_empty(), "{text}");
         }
         open().save(&BTreeMap::new(), &configured).unwrap();

@@ -8,7 +8,7 @@ use rustix::process::{Signal, pidfd_send_signal};
 use wk_types::Daemon;
 
 use crate::engine::process::{Process, measure_activity};
-use crate::resource_limits::{ACTIVITY_SAMPLE_INTERVAL, LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER};
+use crate::limits::{ACTIVITY_SAMPLE_INTERVAL, LEFTOVER_DEADLINE, LEFTOVER_DEADLINE_CLUSTER};
 use crate::table::ProgressTracker;
 use crate::takeover::marker::{MarkedProcess, kill_marked};
 

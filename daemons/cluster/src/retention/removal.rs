@@ -28,7 +28,7 @@ use crate::error::Refusal;
 use crate::limits::{COMMANDS_MAX, TRIMS_MAX};
 use crate::metrics::RetentionMetrics;
 use crate::node::Shards;
-use crate::read_counts::ReadPool;
+use crate::read_pool::ReadPool;
 use crate::shard::command::{Command, check_propose, decode_response};
 
 /// Reason for a removal, in the order of the metric's labels.

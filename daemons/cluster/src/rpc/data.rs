@@ -38,7 +38,7 @@ use crate::limits::{
 };
 use crate::metrics::{Metrics, REQUEST_KINDS, RefusalReason};
 use crate::node::Shards;
-use crate::read_counts::ReadPool;
+use crate::read_pool::ReadPool;
 use crate::response::{NodeStatus, PendingResponse, StreamItem};
 use crate::retention::{Remover, channel_usage};
 use crate::shard::conversation_sync::sync_conversations;

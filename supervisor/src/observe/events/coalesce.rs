@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use wk_proto::supervisor::v1 as pb;
 
-use crate::resource_limits::CRASH_LOOP_COUNT;
+use crate::limits::CRASH_LOOP_COUNT;
 
 /// Crashes that are further apart than this do not count as a loop. This is longer than the longest restart delay and a
 /// start together.

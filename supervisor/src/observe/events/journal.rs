@@ -15,9 +15,9 @@ use wk_config::Env;
 use wk_ctl::event_format::KIND_CRASH_LOOP;
 use wk_proto::supervisor::v1 as pb;
 
+use crate::limits::EVENT_RING_CAPACITY;
 use crate::metrics::Counters;
 use crate::output_queue::OutputQueue;
-use crate::resource_limits::EVENT_RING_CAPACITY;
 
 /// Socket of the journal.
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";

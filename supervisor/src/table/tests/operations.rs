@@ -236,11 +236,7 @@ fn row_77_pool_restarts_are_rate_limited() {
     crash_all(&mut sim);
     sim.advance_ms(9_000);
     let third_generation = all.iter().filter(|n| sim.live.get(n) == Some(&3)).count();
-    assert_eq!(
-        third_generation,
-        crate::resource_limits::RESTARTS_PER_WINDOW_MAX,
-        "then ten in ten seconds for all together"
-    );
+    assert_eq!(third_generation, crate::limits::RESTARTS_PER_WINDOW_MAX, "then ten in ten seconds for all together");
     sim.advance_ms(12_000);
     assert!(all.iter().all(|n| sim.live.get(n) == Some(&3)));
 }

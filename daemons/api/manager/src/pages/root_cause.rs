@@ -9,7 +9,7 @@ use super::path;
 
 /// Maximum normal start time. A process that takes longer counts as a problem. Unit: ms.
 const STARTUP_MS_MAX: u64 = 3_000;
-/// In a crash loop, a process ends at least every 12 s (`supervisor/src/resource_limits.rs`). A process that has run
+/// In a crash loop, a process ends at least every 12 s (`supervisor/src/limits.rs`). A process that has run
 /// for longer than this counts as recovered. Unit: ms.
 const STABLE_UPTIME_MS: u64 = 15_000;
 

@@ -19,8 +19,8 @@ use tokio::time::sleep;
 use wk_base::clock::monotonic_ms;
 use wk_base::file::{self, MODE_DEFAULT, ignore_not_found};
 use wk_proto::peer::v1::Addresses;
-use wk_types::{Daemon, unit_status};
 use wk_telemetry::{Damaged, OkOrReport as _};
+use wk_types::{Daemon, unit_status};
 
 use super::Context;
 use crate::exit::{Exit, Failure};

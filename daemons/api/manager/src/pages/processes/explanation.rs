@@ -135,10 +135,7 @@ mod tests {
     #[test]
     fn ready_process_shows_uptime_and_last_exit() {
         let t = Lang::English;
-        assert_eq!(
-            explain(t, &reply(State::Ready, "", None), "api").summary,
-            "Ready for 22 min, with no restarts."
-        );
+        assert_eq!(explain(t, &reply(State::Ready, "", None), "api").summary, "Ready for 22 min, with no restarts.");
         let exit = LastExit { from_outside: true, signal: Some(9), ..LastExit::default() };
         let explanation = explain(t, &reply(State::Ready, "", Some(exit)), "api");
         assert_eq!(explanation.summary, "Ready for 22 min. The previous process was killed externally by signal 9.");

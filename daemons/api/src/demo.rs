@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use wk_base::clock::unix_ms;
 use wk_business::config;
-use wk_business::text::constant_time_eq;
+use wk_business::infra::text::constant_time_eq;
 use wk_manager::pages::control::Control;
 use wk_types::demo::make_id;
 

@@ -37,6 +37,3 @@ pub mod limits;
 pub mod listen;
 pub mod proxy;
 pub mod service;
-#[cfg(test)]
-#[path = "../business/src/world.rs"]
-pub mod world;

@@ -186,7 +186,7 @@ mod tests {
             .route("/two", axum::routing::post(async || r#"["a","b"]"#))
             .route("/one", axum::routing::post(async || r#"["b"]"#));
         tokio::spawn(axum::serve(listener, routes).into_future());
-        let node: Arc<dyn Node> = Arc::new(crate::world::FakeCluster::default());
+        let node: Arc<dyn Node> = Arc::new(wk_business::fake_cluster::FakeCluster::default());
         let down_gauge = wk_telemetry::Metrics::new().gauge("wk_test_away", "For a test.");
         for (path, expected) in [("two", &["a", "b"][..]), ("empty", &["a", "b"]), ("one", &["b"]), ("empty", &["b"])] {
             let sync = SystemAccountSync::new(&format!("http://{addr}/{path}"), Arc::clone(&node), down_gauge.clone())

@@ -11,6 +11,3 @@ pub mod hooks;
 pub mod limits;
 mod misspelled;
 pub mod webhook;
-#[cfg(test)]
-#[path = "../../business/src/world.rs"]
-pub mod world;

@@ -12,25 +12,17 @@ use wk_types::channel::{CMD_SUFFIX, Recipients, addressee, internal_id, person_p
 use wk_types::permission::{self, ChannelFlags, PermissionData, PermissionQuery};
 use wk_types::{ChannelKey, ChannelType, DeviceFlag, Reason};
 
+use crate::channel_log::{ChannelView, resolve_log_strict};
 use crate::channels::ChannelTarget;
-use crate::conversations::{READ_FAILED, conversation_query, lookup_all};
 use crate::dto::Conversation;
-use crate::error::{ApiError, Code, internal_error};
-use crate::history::{channel_ref, resolve_log_strict};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, Code, internal_error};
+use crate::infra::text::constant_time_eq;
 use crate::limits::QUERIES_PER_LOOKUP;
+use crate::node::queries::{channel_ref, conversation_query, lookup_all};
 use crate::node::{Node, NodeError};
 use crate::restrictions::check_uid;
-use crate::text::constant_time_eq;
 
 const INVALID_TOKEN: &str = "this is not the token of this user: log in again";
-
-/// A channel as one reader sees it: without the messages that this reader has deleted.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ChannelView {
-    pub channel: ChannelKey,
-    /// Messages up to this sequence are hidden, because the reader has deleted them. 0: none.
-    pub deleted_seq: u32,
-}
 
 /// Converts a failed call to the rest of the node into [`Code::Unavailable`], which tells the client to retry.
 pub(crate) fn to_unavailable(text: &'static str) -> impl Fn(NodeError) -> ApiError {
@@ -62,7 +54,7 @@ pub async fn authenticate_user(
         .collect();
     let mut found = lookup_all(node, queries)
         .await
-        .map_err(to_unavailable(READ_FAILED))?
+        .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
         .into_iter()
         .map(|response| response.value.unwrap_or_default());
     let ban_row = pb::ChannelInfoRow::decode(&*found.next().unwrap_or_default()).ok_or_report_row("channel row", uid);
@@ -85,8 +77,10 @@ pub async fn authenticate_user(
     if !is_valid {
         return Err(unauthorized());
     }
-    let is_banned =
-        ban_row.ok_or_else(|| to_unavailable(READ_FAILED)(CallError::Mismatch.into()))?.without_expired(now_ms).ban;
+    let is_banned = ban_row
+        .ok_or_else(|| to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into()))?
+        .without_expired(now_ms)
+        .ban;
     if is_banned { Err(ApiError::Coded(Code::Banned, "this user is banned".into())) } else { Ok(()) }
 }
 
@@ -110,7 +104,8 @@ pub async fn authorize_read(
     }
     let conversation = lookup_all(node, vec![conversation_query(uid, &channel)]);
     let is_receiver = is_receiver_of(node, uid, std::slice::from_ref(&channel), true);
-    let (found, may_read) = tokio::try_join!(conversation, is_receiver).map_err(to_unavailable(READ_FAILED))?;
+    let (found, may_read) =
+        tokio::try_join!(conversation, is_receiver).map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
     if may_read.first() != Some(&true) {
         return Err(not_a_member());
     }
@@ -133,8 +128,10 @@ pub async fn retain_readable(
         ChannelKey::new(internal_id(kind, &conversation.channel_id, uid), kind)
     };
     let channels: Vec<ChannelKey> = conversations.iter().map(to_channel_key).collect();
-    let mut may_read =
-        is_receiver_of(node, uid, &channels, true).await.map_err(to_unavailable(READ_FAILED))?.into_iter();
+    let mut may_read = is_receiver_of(node, uid, &channels, true)
+        .await
+        .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
+        .into_iter();
     conversations.retain(|_| may_read.next() == Some(true));
     Ok(conversations)
 }
@@ -203,8 +200,8 @@ pub async fn authorize_write(
     ];
     let found = lookup_all(node, queries.map(|target| pb::Query { of: Some(target) }).into())
         .await
-        .map_err(to_unavailable(READ_FAILED))?;
-    let decode_error = || to_unavailable(READ_FAILED)(CallError::Mismatch.into());
+        .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?;
+    let decode_error = || to_unavailable(CONVERSATIONS_READ_FAILED)(CallError::Mismatch.into());
     let [user, info, sender, receiver, denied, blocked_by_addressee, member, allowed, has_allow_list] =
         <[pb::Answer; 9]>::try_from(found).map_err(|_| decode_error())?;
     let now_ms = unix_ms();
@@ -240,8 +237,8 @@ mod tests {
     use super::*;
     use crate::conversations::delete_for_user;
     use crate::dto::MessageSync;
+    use crate::fake_cluster::FakeCluster;
     use crate::history::sync_for_view;
-    use crate::world::FakeCluster;
 
     fn single_command(routing_id: &str, change: Change) -> Vec<pb::Command> {
         vec![pb::Command { routing_id: routing_id.to_owned(), change: Some(change) }]
@@ -394,7 +391,7 @@ mod tests {
     #[tokio::test]
     async fn write_check_applies_lists_bans_and_mutes() {
         let cluster = FakeCluster::default();
-        let group = crate::world::group("room");
+        let group = crate::fake_cluster::group("room");
         let ben = ChannelKey::new("ben", ChannelType::PERSON);
         let person_channel = authorize_read(&cluster, "ann", "ben", 1).await.unwrap().channel;
         let is_refused = async |channel: &ChannelKey, person_allow_on| {
@@ -497,7 +494,7 @@ mod tests {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             runtime.block_on(async {
                 let cluster = FakeCluster::default();
-                let group = crate::world::group("g");
+                let group = crate::fake_cluster::group("g");
                 let mut state = [UserState::default(); USERS.len()];
                 for step in steps {
                     apply_step(&cluster, &group, step, &mut state).await;

@@ -21,8 +21,8 @@ use crate::dto::{
     SubscriberRemove, TemporaryMembers,
 };
 use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::infra::text::{fnv1a64, rfc3339};
 use crate::node::{Node, NodeError};
-use crate::text::{fnv1a64, rfc3339};
 
 pub use members::read_list;
 
@@ -236,7 +236,7 @@ pub async fn delete(node: &dyn Node, request: ChannelDelete) -> Result<Status, A
     if request.channel_id.is_empty() {
         return Ok(Status::OK);
     }
-    let _permit = crate::restrictions::lock_row(target.id()).await;
+    let _permit = crate::infra::row_locks::lock_row(target.id()).await;
     let Some(mut row) = target.read_info(node).await.map_err(|err| internal_error("查询频道信息失败！", &err))?
     else {
         return Ok(Status::OK);

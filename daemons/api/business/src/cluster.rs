@@ -21,9 +21,9 @@ use crate::dto::{
     SlotState, Status,
 };
 use crate::error::{ApiError, internal_error};
+use crate::infra::text::format_minute;
 use crate::node::Node;
 use crate::node::monitor::Monitor;
-use crate::text::format_minute;
 use crate::varz::uptime;
 
 pub use paging::{Paging, bucket_channels as channels_in, bucket_rows as rows_in};

@@ -7,9 +7,9 @@ use wk_types::{ConnId, NodeId};
 
 use crate::dto::{ConnectionEnd, ConnectionInfo, ConnectionList, Status};
 use crate::error::{ApiError, internal_error};
+use crate::infra::text::{format_duration, rfc3339};
 use crate::limits::{CONNECTIONS_OFFSET_MAX, CONNECTIONS_PAGE, CONNECTIONS_PAGE_MAX};
 use crate::node::monitor::Monitor;
-use crate::text::{format_duration, rfc3339};
 
 /// Parameters of `/connz`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -16,24 +16,22 @@ use wk_types::channel::person_channel_id;
 use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType};
 
-use crate::access::ChannelView;
+use crate::channel_log::ChannelView;
 use crate::dto::{ClearUnread, DeleteConversation, InternalChannel, SetUnread, Status};
-use crate::error::{ApiError, INTERNAL, internal_error};
-use crate::history::channel_ref;
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, INTERNAL, internal_error};
+use crate::history_start;
+use crate::infra::memory_budget;
+use crate::infra::thread_pool::move_to_pool;
 use crate::limits::{
     CONVERSATIONS_MAX, CONVERSATIONS_PAGE, HEADS_PER_QUERY, INLINE_CONVERSATIONS_MAX, QUERIES_PER_LOOKUP,
 };
+use crate::node::queries::{channel_ref, conversation_query, lookup_all, to_channel_key};
 use crate::node::{Node, NodeError};
-use crate::thread_pool::move_to_pool;
-use crate::{history_start, memory_budget};
 
 pub use permits::ReadPermits;
 pub use readers::{count_readers, list_readers};
 pub use sync::{sync, sync_channels, sync_for_user, sync_messages};
 use unread::{ReadPosition, read_seq_for_unread};
-
-/// Error text when conversations cannot be read.
-pub const READ_FAILED: &str = "获取conversation失败！";
 
 const CHANNEL_EMPTY: &str = "channel_id or channel_type cannot be empty";
 const UID_EMPTY: &str = "uid cannot be empty";
@@ -70,11 +68,6 @@ fn resolve_channel(uid: &str, channel_id: &str, channel_type: u8) -> Result<Chan
     } else {
         Ok(ChannelKey::new(id, kind))
     }
-}
-
-/// Converts a reference to a key. An invalid type becomes 0, which no channel has.
-pub fn to_channel_key(channel: &pb::ChannelRef) -> ChannelKey {
-    ChannelKey::new(channel.id.as_str(), ChannelType(u8::try_from(channel.r#type).unwrap_or(0)))
 }
 
 /// Returns a conversation with its channel.
@@ -254,7 +247,7 @@ pub async fn list_channels(
     let entries = ConversationPager::new(node, uid)
         .collect_newest(conversations_max)
         .await
-        .map_err(|err| internal_error(READ_FAILED, &err))?;
+        .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     let channel = |entry: ConversationEntry| InternalChannel {
         channel_id: entry.channel.id.into(),
         channel_type: entry.channel.kind.0,
@@ -394,20 +387,6 @@ async fn read_head_and_row(
     let mut responses = lookup_all(node, queries).await?.into_iter();
     let head = responses.next().and_then(|response| response.head).unwrap_or_default();
     Ok((head, responses.next().and_then(|response| response.conversation)))
-}
-
-pub(crate) fn conversation_query(uid: &str, channel: &ChannelKey) -> pb::Query {
-    let key = pb::ConversationKey { uid: uid.to_owned(), channel: Some(channel_ref(channel)) };
-    pb::Query { of: Some(pb::query::Of::Conversation(key)) }
-}
-
-/// Looks up all queries. Fails if one of the responses is an error.
-pub async fn lookup_all(node: &dyn Node, queries: Vec<pb::Query>) -> Result<Vec<pb::Answer>, NodeError> {
-    let mut responses = node.lookup(queries).await?;
-    match responses.iter_mut().find_map(|response| response.error.take()) {
-        Some(error) => Err(CallError::from(error).into()),
-        None => Ok(responses),
-    }
 }
 
 async fn propose_change(

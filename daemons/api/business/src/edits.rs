@@ -15,20 +15,23 @@ use wk_types::features::{CHANGES, EDITS};
 use wk_types::limits::PAYLOAD_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType, MessageId, MessageSeq};
 
-use crate::access::{ChannelView, to_unavailable};
+use crate::access::to_unavailable;
+use crate::channel_log::{ChannelView, decode_page, resolve_log_strict, set_channel_id};
 use crate::dto::{
     Blob, MessageSend, MessageUpdate, MessageUpdates, RequestedId, SendHeader, UpdatedMessage, UpdatedMessages,
     WithData,
 };
 use crate::error::{ApiError, Code};
+use crate::events::SETTING_STREAM;
 use crate::events::append::find_stream;
 use crate::events::view::{fill_stream_state, read_status, stream_messages};
-use crate::history::{channel_ref, decode_page, resolve_log_strict, set_channel_id};
+use crate::history_start;
+use crate::infra::memory_budget;
 use crate::limits::{REQUEST_ID_BYTES_MAX, UPDATES_LIMIT, UPDATES_LIMIT_MAX};
 use crate::message_ids::resolve_ids;
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::sending::{self, SETTING_STREAM, SYNC_ONCE};
-use crate::{history_start, memory_budget};
+use crate::sending::{self, SYNC_ONCE};
 
 const EDIT_FAILED: &str = "编辑消息失败！";
 const READ_FAILED: &str = "获取消息失败！";

@@ -22,13 +22,13 @@ use wk_types::{BUCKETS, ChannelKey, ChannelType, SYSTEM_UID};
 use crate::channels::ChannelTarget;
 use crate::cluster::users::read_devices;
 use crate::cluster::{Services, channels_in, rows_in};
-use crate::conversations::{self, lookup_all};
-use crate::history::channel_ref;
-use crate::history_start;
+use crate::infra::row_locks::lock_row;
 use crate::limits::{FIND_MESSAGES_MAX, QUERIES_PER_LOOKUP};
+use crate::node::queries::{channel_ref, lookup_all};
 use crate::node::{Node, NodeError};
 use crate::plugins::bindings;
-use crate::restrictions::{kick_all, lock_row};
+use crate::restrictions::kick_all;
+use crate::{conversations, history_start};
 
 /// Maximum number of messages in one search request.
 const SEARCH_PAGE_SIZE: u32 = 1000;

@@ -27,12 +27,12 @@ use crate::conversations::ReadPermits;
 use crate::dto::Erased;
 use crate::erasure_steps::{self, DeletedCounts};
 use crate::error::ApiError;
+use crate::infra::state_file;
+use crate::infra::text::hex;
 use crate::limits::REQUEST_DEADLINE;
 use crate::node::monitor::Monitor;
 use crate::node::{Node, NodeError};
 use crate::restrictions::check_uid;
-use crate::state_file;
-use crate::text::hex;
 
 /// Delay after a failure, and while the previous process still runs.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

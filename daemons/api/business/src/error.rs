@@ -9,8 +9,8 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
 use crate::dto::DecodeError;
+use crate::infra::memory_budget;
 use crate::limits::RETRY_AFTER_S;
-use crate::memory_budget;
 use crate::node::NodeError;
 
 /// Marks a response whose request was carried out, even if the status is an error. This is needed because plugins
@@ -115,6 +115,11 @@ impl ApiError {
 
 /// Text for an internal failure that has no text of its own.
 pub const INTERNAL: &str = "IM服务失败！";
+/// Error text when conversations cannot be read.
+pub const CONVERSATIONS_READ_FAILED: &str = "获取conversation失败！";
+pub(crate) const BUSY: &str = "系统繁忙，请稍后重试！";
+pub(crate) const ID_ILLEGAL: &str = "频道ID不合法！";
+pub(crate) const PAYLOAD_TOO_LARGE: &str = "payload过大！";
 
 /// Text for a full disk. It is in Chinese and English, because operators may find it in the caller's log.
 pub const DISK_FULL: &str = "服务器磁盘空间不足，未保存！ The disk of the server is nearly full, nothing was stored";

@@ -4,3 +4,6 @@
 pub mod append;
 pub mod idle;
 pub mod view;
+
+/// Bit of the setting byte: stream message.
+pub const SETTING_STREAM: u8 = 0x02;

@@ -1,20 +1,20 @@
 //! Reads the messages of a channel (`docs/protocol/semantics.md` §8).
 
-use wk_link::record::StoredMessage;
 use wk_proto::cluster::v1 as pb;
 use wk_rpc::CallError;
-use wk_telemetry::Damaged;
-use wk_types::channel::person_channel_id;
-use wk_types::limits::ID_BYTES_MAX;
 use wk_types::{ChannelKey, ChannelType};
 
-use crate::access::ChannelView;
+use crate::channel_log::{
+    ChannelView, ID_EMPTY_EXCLAIMED, LOGIN_EMPTY_EXCLAIMED, decode_page, log_key, set_channel_id,
+};
 use crate::dto::{MessageResp, MessageSync, SyncedMessages};
 use crate::error::{ApiError, internal_error};
 use crate::events::view::{fill_stream_state, stream_messages};
+use crate::history_start;
+use crate::infra::memory_budget;
 use crate::limits::{READ_PAGE_MESSAGES, SYNC_LIMIT_MAX};
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::{history_start, memory_budget};
 
 const READ_FAILED: &str = "获取消息失败！";
 
@@ -151,16 +151,7 @@ pub async fn sync_for_view(
     Ok(SyncedMessages { start_message_seq: page.start, end_message_seq: page.end, more: more.into(), messages })
 }
 
-/// Gives messages the channel id from the request. Without this, a message from Ann to Ben has the channel id `ben`,
-/// even when Ben reads his chat with `ann` (COMPAT). The SDK for browsers refuses such messages from version 1.4 on.
-/// Backends that use this SDK send the user in both `uid` and `login_uid`.
-pub fn set_channel_id(messages: &mut [MessageResp], channel_id: &str) {
-    messages.iter_mut().for_each(|message| channel_id.clone_into(&mut message.channel_id));
-}
-
-const ID_EMPTY_EXCLAIMED: &str = "channel_id不能为空！";
 const ID_EMPTY: &str = "channel_id不能为空";
-const LOGIN_EMPTY_EXCLAIMED: &str = "login_uid不能为空！";
 const LOGIN_EMPTY: &str = "login_uid不能为空";
 
 /// `GET /channel/max_message_seq`; 0 for a channel without a log.
@@ -227,38 +218,6 @@ fn resolve_query_log(
         return Ok(log_key(channel_id, kind, login_uid));
     }
     Ok(ChannelKey::new(channel_id, kind))
-}
-
-/// Returns the log that a request names, for routes that the original does not have. Missing values are refused, never
-/// guessed.
-pub fn resolve_log_strict(login_uid: &str, channel_id: &str, channel_type: u8) -> Result<ChannelKey, ApiError> {
-    let kind = ChannelType(channel_type);
-    if channel_id.trim().is_empty() {
-        return Err(ApiError::bad_request(ID_EMPTY_EXCLAIMED));
-    }
-    if kind.0 == 0 {
-        return Err(ApiError::bad_request("channel_type不能为0"));
-    }
-    if kind == ChannelType::PERSON && login_uid.trim().is_empty() {
-        return Err(ApiError::bad_request(LOGIN_EMPTY_EXCLAIMED));
-    }
-    if channel_id.len().max(login_uid.len()) > 2 * ID_BYTES_MAX {
-        return Err(ApiError::bad_request("频道ID过长！"));
-    }
-    Ok(log_key(channel_id, kind, login_uid))
-}
-
-pub fn log_key(channel_id: &str, kind: ChannelType, login_uid: &str) -> ChannelKey {
-    if kind == ChannelType::PERSON {
-        ChannelKey::new(person_channel_id(login_uid, channel_id), kind)
-    } else {
-        ChannelKey::new(channel_id, kind)
-    }
-}
-
-/// Converts a channel for requests to the cluster and the workers.
-pub fn channel_ref(channel: &ChannelKey) -> pb::ChannelRef {
-    pb::ChannelRef { id: channel.id.to_string(), r#type: channel.kind.0.into() }
 }
 
 async fn last_seq(node: &dyn Node, channel: &ChannelKey) -> Result<u64, NodeError> {
@@ -368,22 +327,6 @@ async fn read_range(
 
 fn is_too_large(err: &NodeError) -> bool {
     matches!(err, NodeError::Cluster(call) if call.code() == pb::Code::TooLarge)
-}
-
-/// Decodes the messages of a reply.
-///
-/// # Errors
-/// [`CallError::Mismatch`] for broken records, which must not look like an empty page.
-pub fn decode_page(channel: &ChannelKey, records: &[u8]) -> Result<Vec<MessageResp>, NodeError> {
-    let stored_message = StoredMessage::read_all(records).map_err(|err| {
-        Damaged::Row.count();
-        tracing::error!(%err, ?channel, "cannot decode the records of a read");
-        CallError::Mismatch
-    })?;
-    Ok(stored_message
-        .iter()
-        .map(|stored_message| MessageResp::new(&channel.id, channel.kind, stored_message))
-        .collect())
 }
 
 #[cfg(test)]

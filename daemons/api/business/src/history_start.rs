@@ -4,11 +4,12 @@
 
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
+use wk_telemetry::{Damaged, OkOrReport as _};
 use wk_types::ChannelKey;
 use wk_types::history_start::{MARKER_ROW_SUB, decode_seq, log_row_sub};
 
-use crate::conversations::lookup_all;
 use crate::limits::QUERIES_PER_LOOKUP;
+use crate::node::queries::lookup_all;
 use crate::node::{Node, NodeError};
 
 fn row_key(id: &str, sub: u32) -> pb::RowKey {
@@ -45,7 +46,8 @@ fn row_query(key: pb::RowKey) -> pb::Query {
 }
 
 fn stored_seq(response: pb::Answer) -> u32 {
-    response.value.map_or(0, |value| decode_seq(&value))
+    let seq = |value: Vec<u8>| decode_seq(&value).ok_or_report(Damaged::Row, "start of a history");
+    response.value.and_then(seq).unwrap_or(0)
 }
 
 /// Last sequence that belongs to an erased user with the same uid; 0: none.
@@ -96,8 +98,8 @@ mod tests {
     use super::*;
     use crate::conversations::{ReadPermits, sync, sync_channels, sync_messages};
     use crate::dto::{Conversation, MessageResp, MessageSync, decode};
+    use crate::fake_cluster::FakeCluster;
     use crate::history;
-    use crate::world::FakeCluster;
 
     fn seqs(messages: &[MessageResp]) -> Vec<u64> {
         messages.iter().map(|message| message.message_seq).collect()

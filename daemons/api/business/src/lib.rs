@@ -8,11 +8,13 @@
 //! | [`node`] | the rest of the node: cluster, owners, processes |
 //! | [`operators`], [`audit_log`], [`actions`] | who may do what, and who did what |
 //! | [`erasures`] | erases users, one after the other |
-//! | [`config`], [`limits`], [`metrics`], [`thread_pool`], [`memory_budget`] | shared by all crates of the api |
+//! | [`config`], [`limits`], [`metrics`] | shared by all crates of the api |
+//! | [`infra`] | memory budget, thread pool, locks, state files, text functions |
 
 pub mod access;
 pub mod actions;
 pub mod audit_log;
+pub mod channel_log;
 pub mod channels;
 pub mod client_info;
 pub mod cluster;
@@ -25,11 +27,13 @@ pub mod erasure_steps;
 pub mod erasures;
 pub mod error;
 pub mod events;
+#[cfg(any(test, feature = "test-util"))]
+pub mod fake_cluster;
 pub mod fault_injection;
 pub mod history;
 pub mod history_start;
+pub mod infra;
 pub mod limits;
-pub mod memory_budget;
 pub mod message_ids;
 pub mod message_lookup;
 pub mod metrics;
@@ -40,16 +44,7 @@ pub mod plugins;
 pub mod restrictions;
 pub mod retention;
 pub mod sending;
-pub mod state_file;
 pub mod system_accounts;
 pub mod tags;
-pub mod text;
-pub mod thread_pool;
 pub mod users;
 pub mod varz;
-#[cfg(test)]
-pub mod world;
-
-// The tests of several crates include `world.rs`, so that file refers to this crate as `wk_business`.
-#[cfg(test)]
-extern crate self as wk_business;

@@ -7,9 +7,9 @@ use wk_types::{ChannelKey, MessageId};
 
 use crate::dto::RequestedId;
 use crate::error::{ApiError, internal_error};
-use crate::history::channel_ref;
 use crate::limits::FIND_MESSAGES_MAX;
 use crate::node::Node;
+use crate::node::queries::channel_ref;
 
 /// Maximum number of ids in an error text.
 const LISTED_IDS_MAX: usize = 5;

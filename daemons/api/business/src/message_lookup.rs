@@ -5,13 +5,15 @@ use std::collections::HashSet;
 use wk_proto::cluster::v1 as pb;
 use wk_types::{ChannelKey, ChannelType};
 
+use crate::channel_log::{decode_page, log_key};
 use crate::dto::{FindMessage, FindMessages, MessageResp, SyncedMessages};
 use crate::error::{ApiError, internal_error};
-use crate::history::{channel_ref, decode_page, log_key};
+use crate::history_start;
+use crate::infra::memory_budget;
 use crate::limits::{FIND_MESSAGES_MAX, SYNC_BYTES_MAX};
 use crate::message_ids::{resolve_fallback_ids, resolve_ids};
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::{history_start, memory_budget};
 
 const READ_FAILED: &str = "查询消息失败！";
 const ID_EMPTY: &str = "channel_id不能为空！";

@@ -7,6 +7,7 @@ pub mod monitor;
 pub mod owners;
 pub mod pending_events;
 pub mod pending_sends;
+pub mod queries;
 pub mod running_events;
 
 use bytes::Bytes;

@@ -12,14 +12,15 @@ use wk_types::channel::CMD_SUFFIX;
 use wk_types::limits::ID_BYTES_MAX;
 
 use crate::access::{is_receiver_of, to_unavailable};
-use crate::conversations::{READ_FAILED, ReadPermits, next_sync_batch, with_channel_key};
+use crate::conversations::{ReadPermits, next_sync_batch, with_channel_key};
 use crate::dto::{CommandSync, CommandSyncAck, MessageResp, Status};
-use crate::error::{ApiError, internal_error};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
 use crate::events::view::{fill_stream_state, stream_messages};
-use crate::history::channel_ref;
+use crate::history;
+use crate::infra::memory_budget;
 use crate::limits::{COMMAND_LOG_CONCURRENCY, COMMAND_SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::{history, memory_budget};
 
 const MESSAGES_READ_FAILED: &str = "获取最近消息失败！";
 /// Default number of commands in a response.
@@ -52,12 +53,13 @@ async fn sync_inner(
     let Ok(limit) = u64::try_from(request.limit) else { return Err(ApiError::bad_request("limit不能为负数！")) };
     let limit = if limit == 0 { LIMIT_DEFAULT } else { limit.min(SYNC_LIMIT_MAX) };
     let _permit = permits.acquire(&request.uid).await;
-    let mut pending = pending_logs(node, &request.uid).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let mut pending =
+        pending_logs(node, &request.uid).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     if check_membership {
         let channels: Vec<_> = pending.iter().map(|(log, _)| ChannelKey::new(log.routing_id(), log.kind)).collect();
         let mut is_receiver = is_receiver_of(node, &request.uid, &channels, false)
             .await
-            .map_err(to_unavailable(READ_FAILED))?
+            .map_err(to_unavailable(CONVERSATIONS_READ_FAILED))?
             .into_iter();
         pending.retain(|_| is_receiver.next() == Some(true));
     }

@@ -28,8 +28,8 @@ use wk_telemetry::LogRateLimiter;
 
 use crate::actions::Action;
 use crate::audit_log::{AuditLog, DescribeAction};
+use crate::infra::text::{constant_time_eq, fnv1a64, hex};
 use crate::limits::{KNOWN_BROWSER_TTL, SESSION_TTL, SIGN_IN_AUDIT_INTERVAL};
-use crate::text::{constant_time_eq, fnv1a64, hex};
 pub use attempts::Origin;
 use attempts::SignInLimiter;
 pub use rights::Rights;

@@ -19,8 +19,8 @@ use wk_types::{Daemon, NodeId};
 
 use crate::dto::{Configured, InstalledPlugin, Json, PluginCalls, PluginField, PluginInfo, PluginTemplate, Status};
 use crate::error::ApiError;
+use crate::infra::text::rfc3339;
 use crate::limits::{PLUGIN_CALL_DEADLINE, PLUGIN_HOST_CONNECT_TIMEOUT};
-use crate::text::rfc3339;
 
 /// The plugin host of this node. Cheap to clone.
 #[derive(Debug, Clone)]

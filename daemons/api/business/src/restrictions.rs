@@ -3,18 +3,18 @@
 
 use futures_util::future::try_join_all;
 use prost::Message as _;
-use tokio::sync::{Mutex, MutexGuard};
 use wk_base::clock::unix_ms;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::worker::v1::{KickRequest, OnlineConn};
 use wk_telemetry::OkOrReport as _;
+use wk_types::ChannelType;
 use wk_types::channel::has_special_chars;
 use wk_types::limits::ID_BYTES_MAX;
-use wk_types::{Bucket, ChannelType};
 
 use crate::channels::ChannelTarget;
 use crate::dto::{BarUser, BarredUser, BarredUsers, Status};
 use crate::error::{ApiError, internal_error};
+use crate::infra::row_locks::lock_row;
 use crate::node::monitor::Monitor;
 use crate::node::{Node, NodeError};
 
@@ -24,16 +24,6 @@ pub const REASON_CHARS_MAX: usize = 200;
 const DURATION_S_MAX: u64 = 10 * 365 * 86_400;
 /// Maximum number of users in a response.
 const PAGE_SIZE: u32 = 200;
-
-/// Number of locks. Users are spread over them by bucket.
-const LOCK_STRIPES: usize = 64;
-static ROW_LOCKS: [Mutex<()>; LOCK_STRIPES] = [const { Mutex::const_new(()) }; LOCK_STRIPES];
-
-/// Locks the row of a user for a read-modify-write. Ban and mute share a row, so parallel changes would overwrite each
-/// other.
-pub async fn lock_row(uid: &str) -> MutexGuard<'static, ()> {
-    ROW_LOCKS[usize::from(Bucket::for_key(uid).index()) % LOCK_STRIPES].lock().await
-}
 
 /// Kind of restriction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

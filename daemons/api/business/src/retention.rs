@@ -8,12 +8,13 @@ use wk_telemetry::OkOrReport as _;
 use wk_types::ChannelKey;
 use wk_types::features::RETENTION;
 
+use crate::channel_log::resolve_log_strict;
 use crate::dto::{ChannelLimits, ChannelRetention, ClearMessages, DeleteMessages, DeletedMessages, Limits, Status};
 use crate::error::{ApiError, internal_error};
-use crate::history::{channel_ref, resolve_log_strict};
 use crate::limits::{CLOCK_SKEW_MAX, FIND_MESSAGES_MAX};
 use crate::message_ids::resolve_ids;
 use crate::node::monitor::Monitor;
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
 
 const DELETE_FAILED: &str = "删除消息失败！";

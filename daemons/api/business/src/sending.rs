@@ -13,19 +13,17 @@ use wk_types::{ChannelKey, ChannelType, ConnId, MessageId, Reason, SYSTEM_UID};
 
 use crate::channels::set_temp_members;
 use crate::dto::{MessageSend, MessageSendBatch, SendHeader, Sent, SentBatch, SentMessage, Status};
-use crate::error::{ApiError, internal_error};
+use crate::error::{ApiError, BUSY, ID_ILLEGAL, PAYLOAD_TOO_LARGE, internal_error};
 use crate::events::append::register_stream;
-use crate::events::idle;
-use crate::history::channel_ref;
+use crate::events::{SETTING_STREAM, idle};
+use crate::infra::text::{fnv1a64, hex};
 use crate::limits::{COMMAND_RECEIVERS_BYTES, DIAGNOSTIC_TIMEOUT, SENDBATCH_CONCURRENCY, SENDBATCH_TIME_LIMIT};
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
 use crate::tags::{decode_key as channel_of_tag, read_receivers};
-use crate::text::{fnv1a64, hex};
 
 const INVALID_TARGET: &str = "无法处理发送消息请求！";
-pub(crate) const ID_ILLEGAL: &str = "频道ID不合法！";
 const PAYLOAD_EMPTY: &str = "payload不能为空！";
-pub(crate) const PAYLOAD_TOO_LARGE: &str = "payload过大！";
 const SEND_FAILED: &str = "发送消息失败！";
 const SEND_TIMED_OUT: &str = "发送消息超时！";
 /// Text of a refused message in a batch, followed by the reason code.
@@ -33,10 +31,7 @@ const REFUSED_PREFIX: &str = "消息被拒绝！reason ";
 /// In Chinese and English, because people read it while they migrate to this server.
 const IMPORTING: &str = "频道正在导入历史消息，暂时不能发送！ An import has closed this channel until it has the old \
     messages; `wkctl import` shows how far it is, `wkctl import --stop` opens it";
-pub(crate) const BUSY: &str = "系统繁忙，请稍后重试！";
 
-/// Bit of the setting byte: stream message.
-pub const SETTING_STREAM: u8 = 0x02;
 /// Flag of a message that is not stored.
 const NO_PERSIST: u8 = 1;
 /// Flag of a command message.

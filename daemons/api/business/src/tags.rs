@@ -10,14 +10,13 @@ use wk_types::{Bucket, ChannelKey, ChannelType, NodeId};
 
 use crate::channels::read_list;
 use crate::config::Config;
-use crate::conversations::to_channel_key;
 use crate::dto::{Status, TagInfo, TagLine, TagNode, TagRemove};
 use crate::error::{ApiError, INTERNAL, internal_error};
-use crate::history::channel_ref;
+use crate::infra::text::{format_minute, hex, rfc3339};
 use crate::limits::TAGS_MAX;
 use crate::node::Node;
 use crate::node::monitor::Monitor;
-use crate::text::{format_minute, hex, rfc3339};
+use crate::node::queries::{channel_ref, to_channel_key};
 
 const NOT_FOUND: &str = "tag not found";
 

@@ -3,8 +3,8 @@
 
 use crate::config::Config;
 use crate::dto::Variables;
+use crate::infra::text::format_duration;
 use crate::node::monitor::ProcessMetrics;
-use crate::text::format_duration;
 
 /// Sums metrics over all processes.
 #[derive(Debug, Clone, Copy)]

@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use wk_business::state_file;
+use wk_business::infra::state_file;
 use wk_proto::api::v1::ImportState;
 
 use super::metadata_log::LogPositions;

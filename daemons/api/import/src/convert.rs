@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
-use wk_business::sending::SETTING_STREAM;
+use wk_business::events::SETTING_STREAM;
 use wk_link::record::{Message, StoredMessage, encode_message, encode_row};
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::EventStatus;

@@ -38,9 +38,6 @@ mod target;
 mod transfer;
 mod users;
 mod verify;
-#[cfg(test)]
-#[path = "../../business/src/world.rs"]
-pub mod world;
 
 pub use service::{ImportDeps, ImportService};
 pub use verify::ConversationReader;

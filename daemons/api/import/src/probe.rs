@@ -4,7 +4,7 @@
 use reqwest::Url;
 use serde::Deserialize;
 use serde_json::Value;
-use wk_business::text::redact_url;
+use wk_business::infra::text::redact_url;
 use wk_types::{Exit, NodeId};
 
 use super::address::hint;

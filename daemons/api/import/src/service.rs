@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 use wk_base::clock::unix_ms_u64;
+use wk_business::infra::text::redact_url;
+use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::node::owners::Owners;
-use wk_business::text::redact_url;
-use wk_business::thread_pool::ThreadPool;
 use wk_config::{Retention, Secret};
 use wk_proto::api::v1 as pb;
 use wk_proto::api::v1::import_server::{Import, ImportServer};
@@ -406,8 +406,8 @@ mod tests {
     use wk_business::conversations::ReadPermits;
     use wk_business::metrics::ApiMetrics;
 
-    use crate::world::FakeCluster;
     use tokio::sync::watch;
+    use wk_business::fake_cluster::FakeCluster;
     use wk_rpc::{Table, TableWatch};
     use wk_telemetry::Metrics;
 

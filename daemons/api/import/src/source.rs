@@ -12,8 +12,8 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use wk_backends::limits::WEBHOOK_DIAL_TIMEOUT;
 use wk_backends::webhook::sender;
+use wk_business::infra::text::redact_url;
 use wk_business::limits::INLINE_BODY_BYTES_MAX;
-use wk_business::text::redact_url;
 use wk_config::Secret;
 
 use super::concurrency::AdaptiveLimiter;

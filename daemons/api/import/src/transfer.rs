@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use serde_json::json;
 use tokio::time::sleep;
-use wk_business::sending::SETTING_STREAM;
+use wk_business::events::SETTING_STREAM;
 use wk_proto::cluster::v1 as pb;
 use wk_proto::cluster::v1::command::Change;
 use wk_types::channel::{base_id, person_parts};

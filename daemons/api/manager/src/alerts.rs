@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use wk_base::clock::{millis_i64, unix_ms};
 use wk_business::config::Config;
-use wk_business::state_file;
+use wk_business::infra::state_file;
 use wk_config::{AlertReceiver, Language};
 use wk_telemetry::IntCounter;
 

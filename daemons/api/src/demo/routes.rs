@@ -19,8 +19,8 @@ use wk_business::dto::{
 };
 use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, DISK_FULL, json_response};
+use wk_business::infra::text::hex;
 use wk_business::limits::REQUEST_DEADLINE;
-use wk_business::text::hex;
 use wk_business::{conversations, history};
 use wk_manager::pages::context::RequestInfo;
 use wk_manager::pages::lang::Lang;

@@ -2,7 +2,7 @@
 
 use wk_business::dto::{ChannelCreate, UpdateToken};
 use wk_business::error::ApiError;
-use wk_business::history::channel_ref;
+use wk_business::node::queries::channel_ref;
 use wk_business::node::{Node, NodeError};
 use wk_business::{channels, users};
 use wk_proto::cluster::v1 as pb;

@@ -10,9 +10,9 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use wk_business::error::{ApiError, Problem, json_response};
+use wk_business::infra::text::constant_time_eq;
 use wk_business::operators::Rights;
 use wk_business::operators::rights::{may_expose_texts, written_manager_resource, written_resource};
-use wk_business::text::constant_time_eq;
 use wk_config::Secret;
 
 use crate::http::cross_origin::is_forbidden_origin;

@@ -1,5 +1,5 @@
 //! Gives the body of a response to hyper in small chunks. For a connection with TLS, hyper copies each chunk. If a
-//! large response were one chunk, it would be copied whole, and the memory budget of [`wk_business::memory_budget`]
+//! large response were one chunk, it would be copied whole, and the memory budget of [`wk_business::infra::memory_budget`]
 //! would not count the copy.
 
 use std::pin::Pin;

@@ -23,7 +23,7 @@ use wk_proto::lifecycle::v1::{ActivateReply, InFlightReply};
 use wk_rpc::serve::ServeError;
 use wk_rpc::{ClusterDataClient, RawHandler, ServeOptions, TableWatch};
 use wk_telemetry::{LogHandle, Metrics};
-use wk_types::{Incarnation, InstanceName};
+use wk_types::{Incarnation, InstanceName, unit_status};
 
 use crate::health::{Component, HealthRegistry};
 use crate::hooks::{Hook, HookState};
@@ -150,7 +150,7 @@ impl Context {
                 metrics: Metrics::new(),
                 log,
                 notifier,
-                status: Mutex::new("ready".to_owned()),
+                status: Mutex::new(unit_status::READY.to_owned()),
                 table: OnceLock::new(),
                 start_term: OnceLock::new(),
                 last_lease: Mutex::default(),

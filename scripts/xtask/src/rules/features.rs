@@ -19,9 +19,9 @@ pub(crate) fn check(files: &[SourceFile]) -> anyhow::Result<()> {
     ensure_no_problems(problems)
 }
 
-/// Whether a line of a manifest adds features to a workspace dependency.
+/// Whether a line of a manifest adds features to an external crate.
 fn adds_features(line: &str) -> bool {
-    line.contains("workspace = true") && line.contains("features")
+    !line.starts_with("wk-") && line.contains("workspace = true") && line.contains("features")
 }
 
 #[cfg(test)]

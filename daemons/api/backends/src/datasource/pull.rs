@@ -249,9 +249,9 @@ fn log_failure(failure: &DatasourceError, channel_id: &str, channel_type: u8) {
 
 #[cfg(test)]
 mod tests {
-    use crate::world::FakeCluster;
     use parking_lot::Mutex;
     use serde_json::Value;
+    use wk_business::fake_cluster::FakeCluster;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use wk_base::clock::millis;
 use wk_business::actions::Action;
 use wk_business::audit_log::AuditLog;
-use wk_business::text::rfc3339;
+use wk_business::infra::text::rfc3339;
 use wk_config::events::MSG_NOTIFY;
 use wk_journal::dead_letters::{self, DeadLetterStore};
 use wk_proto::api::v1 as pb;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio::task::spawn_blocking;
-use wk_business::state_file;
+use wk_business::infra::state_file;
 
 use super::admin::display_address;
 use super::endpoint::{Endpoint, Health};

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{self, SHA256};
 use ring::hmac::{self, HMAC_SHA256, Key};
-use wk_business::text::hex;
+use wk_business::infra::text::hex;
 
 use super::sender::WebhookRequest;
 

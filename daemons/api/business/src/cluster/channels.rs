@@ -11,16 +11,15 @@ use wk_types::{BUCKETS, Bucket, ChannelKey};
 use super::newest_first::{NewestFirstReader, is_sort_unavailable};
 use super::paging::{PageCollector, bucket_channels, sort_key_for};
 use super::{Paging, STATUS_NORMAL, Services, slot_for_key};
-use crate::conversations::{lookup_all, to_channel_key};
 use crate::dto::{
     ChannelLine, ChannelPart, ChannelPlace, ChannelReplica, ChannelState, ChannelStates, Listed, PlacedChannel,
     PlacedChannels,
 };
 use crate::error::{ApiError, INTERNAL, internal_error};
-use crate::history::channel_ref;
+use crate::infra::text::{fnv1a64, format_duration, format_minute, rfc3339};
 use crate::limits::QUERIES_PER_LOOKUP;
+use crate::node::queries::{channel_ref, lookup_all, to_channel_key};
 use crate::node::{Node, NodeError};
-use crate::text::{fnv1a64, format_duration, format_minute, rfc3339};
 
 /// Filter for a list of channels.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -14,9 +14,9 @@ use wk_types::channel::base_id;
 use super::{Services, paging};
 use crate::dto::{Counted, MessageLine, RequestedId};
 use crate::error::{ApiError, internal_error};
+use crate::infra::text::format_minute;
 use crate::limits::SEARCH_TIME_LIMIT;
 use crate::node::NodeError;
-use crate::text::format_minute;
 
 const READ_FAILED: &str = "查询消息失败！";
 /// Maximum number of messages that are checked as candidates for a rounded `offset_message_id`.

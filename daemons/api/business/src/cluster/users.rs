@@ -13,12 +13,13 @@ use super::channels::type_name;
 use super::newest_first::NewestFirstReader;
 use super::paging::{BucketScan, PageCollector, bucket_rows, sort_key_for};
 use super::{Paging, Services, slot_for_key};
-use crate::conversations::{ConversationEntry, READ_FAILED, list_newest, lookup_all};
+use crate::conversations::{ConversationEntry, list_newest};
 use crate::dto::{ConversationLine, Counted, DeviceLine, Listed, UserLine};
-use crate::error::{ApiError, INTERNAL, internal_error};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, INTERNAL, internal_error};
+use crate::infra::text::{fnv1a64, format_minute};
 use crate::limits::{CONVERSATIONS_OFFSET_MAX, DEVICES_PAGE, USER_DETAILS_CONCURRENCY};
 use crate::node::NodeError;
-use crate::text::{fnv1a64, format_minute};
+use crate::node::queries::lookup_all;
 
 /// Shown in place of a token that the caller may not see.
 const REDACTED: &str = "******";
@@ -246,8 +247,9 @@ async fn all_conversations(services: Services<'_>, min_count: usize) -> Result<V
 }
 
 async fn user_conversations(services: Services<'_>, uid: &str) -> Result<Vec<ConversationLine>, ApiError> {
-    let entries =
-        list_newest(services.node, services.permits, uid).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let entries = list_newest(services.node, services.permits, uid)
+        .await
+        .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     Ok(entries.iter().map(|entry| describe_conversation(uid, entry)).collect())
 }
 

@@ -11,8 +11,8 @@ use tokio::sync::{MutexGuard, Semaphore};
 use wk_telemetry::IntCounter;
 use wk_types::{BUCKETS, Bucket, ChannelKey};
 
+use crate::infra::memory_budget;
 use crate::limits::{CONCURRENT_SYNCS_MAX, ORDER_CACHE_CHANNELS_MAX, ORDER_CACHE_TTL};
-use crate::memory_budget;
 
 /// Shared by all requests. Cheap to clone.
 #[derive(Debug, Clone)]

@@ -8,13 +8,14 @@ use wk_proto::cluster::v1 as pb;
 use wk_types::channel::{Recipients, recipients};
 use wk_types::{ChannelKey, ChannelType};
 
-use super::{READ_FAILED, ReadPosition, conversation_query, head_query, is_chat, lookup_all, read_recent};
+use super::{ReadPosition, head_query, is_chat, read_recent};
 use crate::access::authorize_write;
+use crate::channel_log::resolve_log_strict;
 use crate::dto::{CountReaders, CountedReaders, Reader, Readers, ReadersOfMessage};
-use crate::error::{ApiError, Code, internal_error};
-use crate::history::{channel_ref, resolve_log_strict};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, Code, internal_error};
 use crate::history_start;
 use crate::limits::{READER_COUNT_MESSAGES_MAX, READERS_MAX, READERS_PAGE};
+use crate::node::queries::{channel_ref, conversation_query, lookup_all};
 use crate::node::{Node, NodeError};
 
 /// `GET /channel/readers`: the members that follow `after`. `limit` 0: [`READERS_PAGE`].
@@ -30,7 +31,7 @@ pub async fn list_readers(
     }
     read_page(node, &channel, after, if limit == 0 { READERS_PAGE } else { limit })
         .await
-        .map_err(|err| internal_error(READ_FAILED, &err))
+        .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))
 }
 
 /// `POST /message/readers`: the number of members who have read each message.
@@ -48,7 +49,7 @@ pub async fn count_readers_for_user(
     reject_temp_channel(channel)?;
     let hidden_seq = history_start::hidden_seq(node, &request.login_uid, channel)
         .await
-        .map_err(|err| internal_error(READ_FAILED, &err))?;
+        .map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     let mut counts = count_readers_in(node, channel, request).await?;
     counts.messages.retain(|message| message.message_seq > hidden_seq);
     Ok(counts)
@@ -93,7 +94,7 @@ async fn count_readers_in(
         message_seqs: request.message_seqs,
         without: request.login_uid,
     };
-    let reply = node.readers(readers_request).await.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let reply = node.readers(readers_request).await.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     let to_count = |message: pb::ReadBy| ReadersOfMessage {
         message_seq: message.message_seq,
         readed_count: message.read,
@@ -121,7 +122,7 @@ pub async fn read_page_for_user(
     person_allow_on: bool,
 ) -> Result<Readers, ApiError> {
     reject_temp_channel(channel)?;
-    let to_api_error = |err| internal_error(READ_FAILED, &err);
+    let to_api_error = |err| internal_error(CONVERSATIONS_READ_FAILED, &err);
     let (mut page, hidden_seq) =
         tokio::try_join!(read_page(node, channel, after, limit), history_start::hidden_seq(node, uid, channel))
             .map_err(to_api_error)?;

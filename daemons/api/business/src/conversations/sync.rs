@@ -9,17 +9,17 @@ use wk_types::sync_filter::user_facing_id;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::{
-    CHANNEL_EMPTY, ConversationEntry, READ_FAILED, ReadPermits, ReadPosition, UID_EMPTY, check_uid, head_query,
-    limit_for_size, next_sync_batch, read_recent, read_remaining_recent, read_rows, resolve_channel, to_channel_key,
-    with_channel_key,
+    CHANNEL_EMPTY, ConversationEntry, ReadPermits, ReadPosition, UID_EMPTY, check_uid, head_query, limit_for_size,
+    next_sync_batch, read_recent, read_remaining_recent, read_rows, resolve_channel, with_channel_key,
 };
+use crate::channel_log::{decode_page, set_channel_id};
 use crate::dto::{Conversation, ConversationSync, ConversationsOfChannels, RecentMessages, RecentOfChannels};
-use crate::error::{ApiError, internal_error};
+use crate::error::{ApiError, CONVERSATIONS_READ_FAILED, internal_error};
 use crate::events::view::{fill_stream_state, stream_messages};
-use crate::history::{self, channel_ref, decode_page, set_channel_id};
-use crate::history_start;
 use crate::limits::{SYNC_CHANNELS_MAX, SYNC_LIMIT_MAX};
+use crate::node::queries::{channel_ref, to_channel_key};
 use crate::node::{Node, NodeError};
+use crate::{history, history_start};
 
 const MESSAGES_READ_FAILED: &str = "获取最近消息失败！";
 const ROWS_READ_FAILED: &str = "获取会话失败！";
@@ -82,7 +82,7 @@ async fn sync_pages(
     let Some(limit) = message_limit(request.msg_count) else { return Ok(Vec::new()) };
     let _permit = permits.acquire(uid).await;
     let entries = select_page(node, permits, conversations_max, &request, filter_first, limit).await;
-    let entries = entries.map_err(|err| internal_error(READ_FAILED, &err))?;
+    let entries = entries.map_err(|err| internal_error(CONVERSATIONS_READ_FAILED, &err))?;
     let conversations = read_messages(node, uid, entries, limit).await;
     let mut conversations: Vec<_> = conversations.map_err(|err| internal_error(MESSAGES_READ_FAILED, &err))?;
     conversations.retain(|(_, conversation)| !conversation.recents.is_empty());

@@ -7,8 +7,9 @@ use wk_types::channel::CMD_SUFFIX;
 use wk_types::sync_filter::{SyncFilter, user_facing_id};
 use wk_types::{ChannelKey, SYSTEM_UID};
 
-use super::{ConversationPager, head_query, read_recent, read_rows, to_channel_key};
+use super::{ConversationPager, head_query, read_recent, read_rows};
 use crate::history_start;
+use crate::node::queries::to_channel_key;
 use crate::node::{Node, NodeError};
 
 /// Returns all conversations that have visible messages, without the messages.

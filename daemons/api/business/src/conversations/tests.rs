@@ -7,9 +7,9 @@ use wk_testkit::model::{ConversationView, Model};
 
 use super::*;
 use crate::dto::{Blob, CommandSync, CommandSyncAck, Conversation, ConversationSync, ConversationsOfChannels, decode};
+use crate::fake_cluster::{FakeCluster, group};
 use crate::limits::{SYNC_BYTES_MAX, SYNC_CHANNELS_MAX};
 use crate::offline_commands;
-use crate::world::{FakeCluster, group};
 
 const USERS: [&str; 4] = ["u1", "u2", "u3", "u4"];
 

@@ -14,14 +14,13 @@ use wk_types::limits::{ID_BYTES_MAX, STREAM_BYTES_MAX};
 use wk_types::{ChannelKey, ChannelType, MessageId, SYSTEM_UID};
 
 use crate::dto::{MessageEvent, TakenEvent};
-use crate::error::{ApiError, DISK_FULL, internal_error};
-use crate::history::channel_ref;
+use crate::error::{ApiError, BUSY, DISK_FULL, ID_ILLEGAL, PAYLOAD_TOO_LARGE, internal_error};
+use crate::infra::text::fnv1a64;
 use crate::limits::DIAGNOSTIC_TIMEOUT;
 use crate::message_ids::resolve_ids;
 use crate::message_lookup::find_by_client_msg_no;
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::sending::{BUSY, ID_ILLEGAL, PAYLOAD_TOO_LARGE};
-use crate::text::fnv1a64;
 
 const APPEND_FAILED: &str = "追加事件失败！";
 /// Types of `stream.…` events, without this prefix. Only such events extend or end a text.

@@ -20,10 +20,10 @@ use wk_types::ChannelType;
 use wk_types::channel::external_id;
 use wk_types::features::CHANGES;
 
-use crate::conversations::lookup_all;
+use crate::infra::text::fnv1a64;
 use crate::limits::{IDLE_STREAMS_CONCURRENCY, IDLE_STREAMS_PAGE, IDLE_STREAMS_PERIOD};
+use crate::node::queries::lookup_all;
 use crate::node::{Node, NodeError};
-use crate::text::fnv1a64;
 
 /// Revision of each open stream by its client number, and the time at which that revision was first seen.
 type Activity = HashMap<String, (u64, Instant)>;

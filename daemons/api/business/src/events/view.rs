@@ -9,16 +9,17 @@ use wk_types::channel::internal_id;
 use wk_types::{ChannelKey, ChannelType};
 
 use super::append::find_stream;
+use crate::channel_log::decode_page;
 use crate::dto::{
     EventKeyMeta, EventMeta, EventSync, EventSyncHint, Json, MessageResp, Snapshot, StreamFields, SyncedEvent,
     SyncedEvents,
 };
 use crate::error::{ApiError, internal_error};
-use crate::history::{channel_ref, decode_page};
+use crate::events::SETTING_STREAM;
+use crate::infra::memory_budget;
 use crate::limits::{EVENTS_BYTES_MAX, EVENTS_LIMIT, EVENTS_LIMIT_MAX, STREAMS_PER_QUERY};
-use crate::memory_budget;
+use crate::node::queries::channel_ref;
 use crate::node::{Node, NodeError};
-use crate::sending::SETTING_STREAM;
 
 /// Selects the stream messages of a channel.
 pub fn stream_messages<'a>(

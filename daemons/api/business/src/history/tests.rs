@@ -1,7 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::world::{FakeCluster, group};
+use crate::fake_cluster::{FakeCluster, group};
 
 /// Log of the group `g1` with `last` messages. Each response has at most `page_size` of them.
 fn cluster_with_log(last: u64, page_size: usize) -> FakeCluster {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use wk_node::password::{hash_password, write_atomically};
 
 use super::Rights;
-use crate::state_file;
+use crate::infra::state_file;
 
 /// Maximum number of operators, because one page shows all of them.
 const OPERATORS_MAX: usize = 200;

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use wk_business::config::Config;
-use wk_business::text::format_minute;
+use wk_business::infra::text::format_minute;
 
 use super::tracker::{Incident, PendingAlerts};
 use crate::limits::ALERT_TEXT_BYTES_MAX;

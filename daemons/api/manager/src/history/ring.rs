@@ -4,7 +4,7 @@
 //! old rows are recognized by their time, and a clock that jumps overwrites only a few rows. Does no I/O:
 //! [`super::file`] reads and writes the file.
 
-use wk_business::text::fnv1a64;
+use wk_business::infra::text::fnv1a64;
 use wk_telemetry::Damaged;
 
 use super::series::{COLUMNS, Values};

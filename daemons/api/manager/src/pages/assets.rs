@@ -4,7 +4,7 @@
 use axum::extract::Path;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use wk_business::text::fnv1a64;
+use wk_business::infra::text::fnv1a64;
 
 /// An embedded file.
 #[derive(Debug)]

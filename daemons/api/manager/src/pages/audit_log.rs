@@ -12,7 +12,7 @@ use axum::routing::get;
 use wk_base::clock::unix_ms;
 use wk_business::actions::Action;
 use wk_business::audit_log::Entry;
-use wk_business::text::rfc3339;
+use wk_business::infra::text::rfc3339;
 use wk_proto::supervisor::v1::Event;
 
 use super::commands::{self, Author};

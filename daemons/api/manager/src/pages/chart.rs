@@ -3,7 +3,7 @@
 
 use std::fmt::Write as _;
 
-use wk_business::text::rfc3339;
+use wk_business::infra::text::rfc3339;
 
 /// Time span of a chart: `?span=1h`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

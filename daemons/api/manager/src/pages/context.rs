@@ -14,9 +14,9 @@ use tokio::time::timeout;
 use wk_business::actions::Action;
 use wk_business::audit_log::AuditLog;
 use wk_business::client_info::{ForwardedBy, PeerAddr, TrustedProxies, mark_authenticated};
+use wk_business::infra::text::{fnv1a64, format_minute, has_invalid_utf8, parse_form_time, rfc3339};
 use wk_business::limits::REQUEST_DEADLINE;
 use wk_business::operators::Operator;
-use wk_business::text::{fnv1a64, format_minute, has_invalid_utf8, parse_form_time, rfc3339};
 
 use super::action_text::in_english;
 use super::lang::Lang;

@@ -2,8 +2,8 @@
 //! as a sentence. Used by the pages of users and channels.
 
 use wk_base::clock::unix_ms;
+use wk_business::infra::text::format_minute;
 use wk_business::restrictions::{self, Kind};
-use wk_business::text::format_minute;
 use wk_proto::cluster::v1::Bar;
 
 use super::context::PostedForm;

@@ -12,8 +12,8 @@ use serde_json::{Map, Value};
 use tokio::task::spawn_blocking;
 use wk_business::actions::{Action, Channel, Details, Device, RestrictionTerms, Users};
 use wk_business::audit_log::{AuditLog, BACKEND};
+use wk_business::infra::text::redact_url;
 use wk_business::operators::rights::written_resource;
-use wk_business::text::redact_url;
 
 use super::Api;
 use crate::http::auth::{Caller, InternalRequest};

@@ -17,18 +17,20 @@ use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use wk_business::access::{self, ChannelView, authenticate_user, authorize_write, retain_readable};
+use wk_business::access::{self, authenticate_user, authorize_write, retain_readable};
+use wk_business::channel_log::ChannelView;
 use wk_business::client_info::PeerAddr;
 use wk_business::conversations::{self, ReadPermits, readers};
 use wk_business::dto::{
     Blob, ChannelName, ClearUnread, CommandSync, CommandSyncAck, ConversationSync, CountReaders, DeleteConversation,
     MessageResp, MessageSend, MessageSync, MessageUpdate, MessageUpdates, SendHeader, SetUnread, Status,
 };
-use wk_business::edits::Author;
+use wk_business::edits::{self, Author};
 use wk_business::error::{ApiError, Code};
+use wk_business::infra::memory_budget;
+use wk_business::infra::thread_pool::ThreadPool;
 use wk_business::metrics::UnavailableReason;
-use wk_business::thread_pool::ThreadPool;
-use wk_business::{edits, history, memory_budget, offline_commands, plugins, sending};
+use wk_business::{history, offline_commands, plugins, sending};
 use wk_config::Secret;
 use wk_token::UserTokenKeys;
 use wk_types::channel::CMD_SUFFIX;

@@ -15,8 +15,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 use wk_business::client_info::mark_authenticated;
 use wk_business::error::ApiError;
+use wk_business::infra::memory_budget;
 use wk_business::limits::{BODY_BUDGET_BYTES, BODY_BYTES_MAX, REQUEST_DEADLINE, REQUESTS_MAX};
-use wk_business::memory_budget;
 use wk_business::metrics::{ApiMetrics, ResponseClass, UnavailableReason};
 
 use super::{Api, DEADLINE_EXCEEDED};

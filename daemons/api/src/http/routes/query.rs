@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use wk_business::dto::RequestedId;
 use wk_business::dto::strict::{closest_name, unknown_field_error};
 use wk_business::error::ApiError;
-use wk_business::text;
+use wk_business::infra::text;
 
 use super::MALFORMED;
 

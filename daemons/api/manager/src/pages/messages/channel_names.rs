@@ -1,7 +1,7 @@
 //! Finds channels by the names that people use: a group by its id, a one-to-one chat by both uids. This way operators
 //! need not enter a channel type.
 
-use wk_business::conversations::lookup_all;
+use wk_business::node::queries::lookup_all;
 use wk_business::node::{Node, NodeError};
 use wk_proto::cluster::v1 as pb;
 use wk_types::ChannelType;

@@ -5,8 +5,8 @@ use std::cmp::Reverse;
 
 use tokio::time::Instant;
 use wk_business::conversations;
-use wk_business::history::channel_ref;
 use wk_business::node::NodeError;
+use wk_business::node::queries::channel_ref;
 use wk_proto::cluster::v1 as pb;
 use wk_types::NodeId;
 use wk_types::message_ids::{first_id, time_ms};

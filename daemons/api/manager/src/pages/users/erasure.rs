@@ -8,8 +8,8 @@ use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use wk_business::actions::Action;
 use wk_business::dto::Erased;
+use wk_business::infra::text::format_minute;
 use wk_business::operators::rights::RESOURCE_USERS;
-use wk_business::text::format_minute;
 
 use super::{Lang, PageContext, Pages, PathSegment, inline_name, texts, user_url};
 use crate::pages::context::PostedForm;

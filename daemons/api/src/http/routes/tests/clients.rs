@@ -8,7 +8,7 @@ use wk_types::{ChannelKey, ChannelType};
 
 use super::*;
 use crate::limits::{CLIENT_LIST_REQUESTS_MAX, CLIENT_REQUESTS_MAX};
-use crate::world::FakeCluster;
+use wk_business::fake_cluster::FakeCluster;
 
 /// Routes that name a channel.
 const CHANNEL_PATHS: [&str; 7] = [
@@ -62,7 +62,8 @@ impl ClientPort {
 
     /// Puts a user on a list of the channel, or takes the user off it.
     async fn set_list_member(&self, list: pb::List, channel: &ChannelKey, (uid, is_member): (&str, bool)) {
-        let list = Some(pb::ListKey { list: list.into(), channel: Some(wk_business::history::channel_ref(channel)) });
+        let list =
+            Some(pb::ListKey { list: list.into(), channel: Some(wk_business::node::queries::channel_ref(channel)) });
         let change = pb::ListChange { list, members: vec![uid.to_owned()] };
         self.propose(&channel.id, if is_member { Change::Add(change) } else { Change::Remove(change) }).await;
     }

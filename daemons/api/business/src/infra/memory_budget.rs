@@ -15,11 +15,11 @@ use std::sync::{Arc, Weak};
 use axum::body::Bytes;
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
+use crate::infra::thread_pool::move_to_pool;
 use crate::limits::{
     CLIENT_READS_MAX, CLIENT_RESPONSE_BUDGET_KIB, CLIENT_SYNC_BYTES_MAX, CONCURRENT_READS_MAX, INLINE_READ_BYTES_MAX,
     RESPONSE_BUDGET_KIB, RESPONSE_MEMORY_FACTOR, SYNC_BYTES_MAX, UNBUDGETED_RESPONSE_KIB, USER_LARGE_RESPONSES_MAX,
 };
-use crate::thread_pool::move_to_pool;
 
 struct Budget {
     kib_permits: Semaphore,
@@ -291,7 +291,7 @@ mod tests {
     use tokio::task::{JoinSet, yield_now};
 
     use super::*;
-    use crate::thread_pool::ThreadPool;
+    use crate::infra::thread_pool::ThreadPool;
 
     /// Bytes that are counted until they are dropped.
     struct TrackedBytes(Arc<AtomicUsize>, usize);

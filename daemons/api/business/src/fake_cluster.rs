@@ -1,15 +1,16 @@
 //! In-memory cluster for tests of histories, conversations, commands and lists: logs, positions of users, sync records,
 //! rows, members. It follows the rules of the cluster's proto.
+#![expect(clippy::unwrap_used, reason = "a test double: a failure here is a failure of the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use crate::node::pending_events::EventOutcome;
+use crate::node::queries::channel_ref;
+use crate::node::{Node, NodeError};
 use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
-use wk_business::history::channel_ref;
-use wk_business::node::pending_events::EventOutcome;
-use wk_business::node::{Node, NodeError};
 use wk_link::item::{Event, Sendack};
 use wk_link::record::{Message, StoredMessage, encode_message, encode_row};
 use wk_proto::cluster::v1 as pb;
@@ -123,7 +124,7 @@ impl State {
         let user_facing = Some(user_facing_id(&uid, &key.1, kind)).filter(|id| *id != SYSTEM_UID)?;
         let erased = log_row_sub(&uid, kind, &key.1)
             .and_then(|sub| self.table_rows.get(&(pb::Table::System.into(), key.1.clone(), sub)));
-        row.deleted = row.deleted.max(erased.map_or(0, |value| decode_seq(value)));
+        row.deleted = row.deleted.max(erased.and_then(|value| decode_seq(value).ok()).unwrap_or(0));
         let filter = SyncFilter::new(&request.last_msg_seqs, request.only_unread, &request.excluded_types);
         let after_seq = filter.lower_bound(user_facing, kind, row.read).map(|seq| seq.max(row.deleted));
         let counted = Some(row.read.max(row.deleted));

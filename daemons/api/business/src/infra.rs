@@ -1,0 +1,7 @@
+//! Infrastructure of the api crates. It contains no business rules.
+
+pub mod memory_budget;
+pub mod row_locks;
+pub mod state_file;
+pub mod text;
+pub mod thread_pool;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use crate::rules::{
     duplicate_crates, expired_compat, features, file_length, layers, licences, line_width, references, released_tests,
-    systemd_units, unsafe_code, unused_metrics, url_leaks,
+    systemd_units, translations, unsafe_code, unused_metrics, url_leaks,
 };
 use crate::steps::{Steps, cargo, print_status, run_quiet, run_verbose};
 use crate::workspace::{Metadata, files, root, sources};
@@ -79,6 +79,7 @@ fn check_rules(root: &Path, steps: &mut Steps) -> anyhow::Result<()> {
         expired_compat::check(env!("CARGO_PKG_VERSION"), &files(root, expired_compat::EXTENSIONS)?)
     });
     steps.run("released tests of wk-wire", || released_tests::check(&sources));
+    steps.run("translations", || translations::check(&sources));
     steps.run("addresses in errors", || url_leaks::check(&sources));
     for warning in duplicate_crates::problems(&metadata).into_iter().chain(file_length::warnings(&sources)) {
         print_status(&format!("  warn  {warning}"));

@@ -10,6 +10,7 @@ pub(crate) mod line_width;
 pub(crate) mod references;
 pub(crate) mod released_tests;
 pub(crate) mod systemd_units;
+pub(crate) mod translations;
 pub(crate) mod unsafe_code;
 pub(crate) mod unused_metrics;
 pub(crate) mod url_leaks;

@@ -1,6 +1,7 @@
 //! Translations of sentences from other processes, plugins and webhooks, which come in English.
 //!
 //! Only for display: no decision depends on them. A sentence that is not in the list stays in English.
+//! `cargo xtask check` reports phrases that no program produces any more.
 
 use wk_business::erasure_steps::ERASURE_BAN_REASON;
 

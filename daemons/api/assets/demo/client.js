@@ -1,12 +1,12 @@
 // A client of the server: JSON-RPC over one WebSocket (docs/protocol/client.md, section 14). It keeps itself connected
 // and knows nothing of chats.
 
-/** Pauses before the next attempts to connect. Unit: ms. */
-const PAUSES = [0, 300, 1000, 2000, 5000];
-const OPEN_WITHIN = 3000;
-const PING_EVERY = 25_000;
+/** Delays before successive attempts to connect. */
+const RECONNECT_DELAYS_MS = [0, 300, 1000, 2000, 5000];
+const OPEN_TIMEOUT_MS = 3000;
+const PING_INTERVAL_MS = 25_000;
 /** The server answers a `send` within 5 s, whatever happens. */
-const ANSWER_WITHIN = 8_000;
+const RESPONSE_TIMEOUT_MS = 8_000;
 
 const decoder = new TextDecoder();
 export const decodeText = (base64) => decoder.decode(Uint8Array.from(atob(base64), (char) => char.charCodeAt(0)));
@@ -17,28 +17,28 @@ export const decode = (base64) => {
 export const encode = (payload) => btoa(String.fromCharCode(...new TextEncoder().encode(JSON.stringify(payload))));
 
 export class Client {
-  #addresses; #login; #on;
-  #socket = null; #asked = new Map(); #number = 0; #attempt = 0; #wanted = false; #timer; #pings;
+  #addresses; #credentials; #on;
+  #socket = null; #pending = new Map(); #lastId = 0; #attempt = 0; #shouldConnect = false; #reconnectTimer; #pingTimer;
   online = false;
 
   /**
    * addresses: of the gateway, the best one first. login: `uid`, `token`, `deviceId`.
-   * on: `online()`, `offline(lost)`, `refused()`, `recv(message)`, `event(event)`, `frame(way, text)`.
+   * on: `online()`, `offline(lost)`, `refused()`, `recv(message)`, `event(event)`, `frame(direction, text)`.
    */
-  constructor(addresses, login, on) {
-    this.#addresses = [...addresses]; this.#login = login; this.#on = on;
+  constructor(addresses, credentials, on) {
+    this.#addresses = [...addresses]; this.#credentials = credentials; this.#on = on;
   }
 
-  open() { this.#wanted = true; this.#attempt = 0; this.#dial(); }
+  open() { this.#shouldConnect = true; this.#attempt = 0; this.#dial(); }
 
-  close() { this.#wanted = false; clearTimeout(this.#timer); this.#socket?.close(); }
+  close() { this.#shouldConnect = false; clearTimeout(this.#reconnectTimer); this.#socket?.close(); }
 
   /** The result of a request; fails when it is refused, or when the connection ends before the answer: then nobody knows what became of it. */
   request(method, params = {}) {
     return new Promise((resolve, reject) => {
-      const id = String(++this.#number);
-      const timer = setTimeout(() => this.#socket?.close(), ANSWER_WITHIN);
-      this.#asked.set(id, { resolve, reject, timer });
+      const id = String(++this.#lastId);
+      const timer = setTimeout(() => this.#socket?.close(), RESPONSE_TIMEOUT_MS);
+      this.#pending.set(id, { resolve, reject, timer });
       this.#write({ jsonrpc: '2.0', id, method, params });
     });
   }
@@ -53,8 +53,8 @@ export class Client {
   }
 
   #dial() {
-    clearTimeout(this.#timer);
-    if (!this.#wanted || this.#socket) return;
+    clearTimeout(this.#reconnectTimer);
+    if (!this.#shouldConnect || this.#socket) return;
     let socket;
     try { socket = this.#socket = new WebSocket(this.#addresses[0]); } catch {
       // Not an address that a browser takes.
@@ -63,47 +63,47 @@ export class Client {
     }
     let opened = false;
     // A firewall may swallow the attempt without a word.
-    const silent = setTimeout(() => socket.close(), OPEN_WITHIN);
-    socket.onopen = () => { opened = true; clearTimeout(silent); this.#begin(); };
-    socket.onmessage = ({ data }) => this.#read(data);
+    const openTimer = setTimeout(() => socket.close(), OPEN_TIMEOUT_MS);
+    socket.onopen = () => { opened = true; clearTimeout(openTimer); this.#logIn(); };
+    socket.onmessage = ({ data }) => this.#onFrame(data);
     socket.onclose = () => {
       this.#socket = null;
-      clearTimeout(silent);
+      clearTimeout(openTimer);
       // An address that never answered gives way to the next one.
       if (!opened) this.#addresses.push(this.#addresses.shift());
-      this.#ended();
+      this.#onClose();
     };
   }
 
-  async #begin() {
+  async #logIn() {
     try {
-      await this.request('connect', { ...this.#login, deviceFlag: 1, clientTimestamp: Date.now() });
+      await this.request('connect', { ...this.#credentials, deviceFlag: 1, clientTimestamp: Date.now() });
       this.online = true; this.#attempt = 0;
-      this.#pings = setInterval(() => this.request('ping').catch(() => {}), PING_EVERY);
+      this.#pingTimer = setInterval(() => this.request('ping').catch(() => {}), PING_INTERVAL_MS);
       this.#on.online();
     } catch (error) {
       // Not the connection ended, but the server said no: this user is gone. 15 passes: the server could not look him
       // up.
-      if (error.code && error.code !== 15) { this.#wanted = false; this.#on.refused(); }
+      if (error.code && error.code !== 15) { this.#shouldConnect = false; this.#on.refused(); }
     }
   }
 
-  #ended() {
-    clearInterval(this.#pings);
-    for (const { reject, timer } of this.#asked.values()) { clearTimeout(timer); reject(new Error('lost')); }
-    this.#asked.clear();
-    if (this.online) { this.online = false; this.#on.offline(this.#wanted); }
-    const pause = PAUSES[Math.min(this.#attempt++, PAUSES.length - 1)];
-    if (this.#wanted) this.#timer = setTimeout(() => this.#dial(), pause * (0.75 + Math.random() / 2));
+  #onClose() {
+    clearInterval(this.#pingTimer);
+    for (const { reject, timer } of this.#pending.values()) { clearTimeout(timer); reject(new Error('lost')); }
+    this.#pending.clear();
+    if (this.online) { this.online = false; this.#on.offline(this.#shouldConnect); }
+    const delay = RECONNECT_DELAYS_MS[Math.min(this.#attempt++, RECONNECT_DELAYS_MS.length - 1)];
+    if (this.#shouldConnect) this.#reconnectTimer = setTimeout(() => this.#dial(), delay * (0.75 + Math.random() / 2));
   }
 
-  #read(text) {
+  #onFrame(text) {
     this.#on.frame('←', text);
     const { id, method, params, result, error } = JSON.parse(text);
-    const asked = this.#asked.get(id);
-    if (asked) {
-      clearTimeout(asked.timer); this.#asked.delete(id);
-      if (error) asked.reject(Object.assign(new Error(error.message), error)); else asked.resolve(result);
+    const pending = this.#pending.get(id);
+    if (pending) {
+      clearTimeout(pending.timer); this.#pending.delete(id);
+      if (error) pending.reject(Object.assign(new Error(error.message), error)); else pending.resolve(result);
     } else if (method === 'recv') {
       // Without this the server sends a stored message again.
       const { messageId, messageSeq } = params;

@@ -14,16 +14,16 @@ use super::Demo;
 /// Modules import each other by relative paths, so all files are in one folder. Its name changes when a file changes.
 const ASSETS: &[Asset] = &[
     asset!("demo/demo.css", "text/css; charset=utf-8"),
-    asset!("demo/colours.js", "text/javascript; charset=utf-8"),
+    asset!("demo/theme.js", "text/javascript; charset=utf-8"),
     asset!("demo/main.js", "text/javascript; charset=utf-8"),
     asset!("demo/backend.js", "text/javascript; charset=utf-8"),
     asset!("demo/client.js", "text/javascript; charset=utf-8"),
-    asset!("demo/own.js", "text/javascript; charset=utf-8"),
+    asset!("demo/dialogs.js", "text/javascript; charset=utf-8"),
     asset!("demo/payloads.js", "text/javascript; charset=utf-8"),
-    asset!("demo/person.js", "text/javascript; charset=utf-8"),
-    asset!("demo/server.js", "text/javascript; charset=utf-8"),
-    asset!("demo/story.js", "text/javascript; charset=utf-8"),
-    asset!("demo/talk.js", "text/javascript; charset=utf-8"),
+    asset!("demo/user.js", "text/javascript; charset=utf-8"),
+    asset!("demo/server-panel.js", "text/javascript; charset=utf-8"),
+    asset!("demo/outage-timeline.js", "text/javascript; charset=utf-8"),
+    asset!("demo/conversation.js", "text/javascript; charset=utf-8"),
     asset!("demo/texts.js", "text/javascript; charset=utf-8"),
     asset!("demo/view.js", "text/javascript; charset=utf-8"),
 ];

@@ -7,7 +7,7 @@ import { mkdirSync, mkdtempSync, readFileSync, rmSync, symlinkSync, writeFileSyn
 import { tmpdir } from 'node:os';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, counts, freePorts, look, until } from './browser.mjs';
+import { Node, closeBrowser, waitForCount, freePorts, openPage, until } from './browser.mjs';
 
 const guide = readFileSync(new URL('../../../../docs/app.md', import.meta.url), 'utf8');
 
@@ -23,23 +23,23 @@ let olderSite = '';
 /** @type {import('node:child_process').ChildProcess[]} */
 const backends = [];
 /** Port of the webhook of the first backend, and what the backends have printed. */
-let hook = 0;
-let printed = '';
+let webhookPort = 0;
+let backendOutput = '';
 const isBackend = (sample) => sample.includes('createServer(');
 
 /** A sample with the addresses of this test. */
-function placed(text) {
-  const places = { '127.0.0.1:5001': node.api, '127.0.0.1:5200': node.ws, '127.0.0.1:5400': node.clients };
-  return Object.entries(places).reduce((so, [printed, own]) => so.replaceAll(printed, own), text);
+function withTestAddresses(text) {
+  const addresses = { '127.0.0.1:5001': node.api, '127.0.0.1:5200': node.ws, '127.0.0.1:5400': node.clients };
+  return Object.entries(addresses).reduce((result, [documented, actual]) => result.replaceAll(documented, actual), text);
 }
 
 before(async () => {
-  [hook] = await freePorts(1);
-  const settings = samples('yaml').join('').replace(/^ +addr:.*\n/m, '').replace('8081', String(hook));
+  [webhookPort] = await freePorts(1);
+  const settings = samples('yaml').join('').replace(/^ +addr:.*\n/m, '').replace('8081', String(webhookPort));
   node = await Node.start(`\n${settings}`);
   folder = mkdtempSync(join(tmpdir(), 'wka'));
   const app = samples('js').filter((sample) => !isBackend(sample)).slice(0, -1);
-  site = await serve('wukongimjssdk-next', app.join('\n'), hook);
+  site = await serve('wukongimjssdk-next', app.join('\n'), webhookPort);
   const withoutEdits = app.filter((step) => !step.includes('updateMessage(')).join('\n');
   olderSite = await serve('wukongimjssdk', withoutEdits.replace(/^installMessageEditing.*$/m, () => samples('js').at(-1)), 0);
 });
@@ -52,9 +52,9 @@ async function serve(sdk, app, hookPort) {
   symlinkSync(join(process.env.WK_SDK_DIR, 'node_modules', sdk), join(cwd, 'node_modules/wukongimjssdk'));
   writeFileSync(join(cwd, 'backend.mjs'), server.replace('8080', String(port)).replace('8081', String(hookPort)));
   writeFileSync(join(cwd, 'index.html'), samples('html')[0]);
-  writeFileSync(join(cwd, 'app.js'), `${placed(app)}\nglobalThis.app = { sdk, expire: (token) => { me.token = token } };\n`);
+  writeFileSync(join(cwd, 'app.js'), `${withTestAddresses(app)}\nglobalThis.app = { sdk, expire: (token) => { me.token = token } };\n`);
   const backend = spawn(process.execPath, ['backend.mjs'], { cwd, stdio: ['ignore', 'pipe', 'inherit'] });
-  backend.stdout.setEncoding('utf8').on('data', (text) => { printed += text; });
+  backend.stdout.setEncoding('utf8').on('data', (text) => { backendOutput += text; });
   backends.push(backend);
   await until(async () => (await fetch(`http://127.0.0.1:${port}/`)).ok, 'the backend');
   return `127.0.0.1:${port}`;
@@ -68,27 +68,27 @@ after(async () => {
 });
 
 /** Types a command of the guide, and returns what it prints. */
-const type = (command) => execFileSync('sh', ['-ec', `api=http://${node.api}\n${placed(command)}`], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'pipe'] });
+const runCommand = (command) => execFileSync('sh', ['-ec', `api=http://${node.api}\n${withTestAddresses(command)}`], { encoding: 'utf8', stdio: ['ignore', 'pipe', 'pipe'] });
 
-async function person(t, name, at = site) {
-  const page = await look(t, { also: [node.ws, node.clients], expects: /WebSocket|Failed to load/ });
-  await page.goto(`http://${at}/?user=${name}`);
+async function openApp(t, name, host = site) {
+  const page = await openPage(t, { allowedHosts: [node.ws, node.clients], expectedErrors: /WebSocket|Failed to load/ });
+  await page.goto(`http://${host}/?user=${name}`);
   await page.waitForFunction(() => globalThis.app?.sdk.connectManager.connected());
   return page;
 }
 
-const line = (page, list, text) => page.locator(`#${list} li`, { hasText: text }).first();
-const state = (page, text, wanted) => line(page, 'messages', text).getByText(wanted, { exact: true }).waitFor();
+const listItem = (page, list, text) => page.locator(`#${list} li`, { hasText: text }).first();
+const waitForStatus = (page, text, status) => listItem(page, 'messages', text).getByText(status, { exact: true }).waitFor();
 const base64 = (payload) => Buffer.from(JSON.stringify(payload)).toString('base64');
-const open = (page, name) => line(page, 'chats', new RegExp(`^${name}: `)).click();
+const openChat = (page, name) => listItem(page, 'chats', new RegExp(`^${name}: `)).click();
 
-async function start(page, name) {
+async function startChat(page, name) {
   await page.fill('[name="who"]', name);
   await page.press('[name="who"]', 'Enter');
 }
 
 /** A token of the guide's backend that expired an hour ago. */
-function expired(sub) {
+function expiredToken(sub) {
   const encode = (value) => Buffer.from(JSON.stringify(value)).toString('base64url'), now = Date.now() / 1000;
   const text = `${encode({ alg: 'HS256' })}.${encode({ sub, flag: 1, iat: now - 7200, exp: now - 3600 })}`;
   return `${text}.${createHmac('sha256', /secret: (.*)/.exec(guide)[1]).update(text).digest('base64url')}`;
@@ -107,172 +107,172 @@ async function write(page, text) {
 }
 
 /** Changes a message on the page by the prompt that its button opens. */
-async function change(page, old, text) {
+async function editMessage(page, old, text) {
   page.once('dialog', (dialog) => dialog.accept(text));
-  await line(page, 'messages', old).getByRole('button', { name: 'Edit' }).click();
+  await listItem(page, 'messages', old).getByRole('button', { name: 'Edit' }).click();
 }
 
-test('two people chat, edit and recall with the published SDK and a backend that only logs them in', async (t) => {
-  const [ann, ben] = [await person(t, 'ann'), await person(t, 'ben')];
+test('two users chat, edit and recall with the published SDK and a login-only backend', async (t) => {
+  const [ann, ben] = [await openApp(t, 'ann'), await openApp(t, 'ben')];
   assert.equal(await ann.isVisible('[name="words"]'), false, 'no chat is open');
-  await start(ann, 'ben');
+  await startChat(ann, 'ben');
   await write(ann, 'at two');
-  await line(ben, 'chats', 'ann: at two (1)').waitFor();
-  await state(ann, 'at two', 'sent');
-  await open(ben, 'ann');
-  await state(ann, 'at two', 'read by 1 of 1');
-  await line(ben, 'messages', 'ann: at two').waitFor();
+  await listItem(ben, 'chats', 'ann: at two (1)').waitFor();
+  await waitForStatus(ann, 'at two', 'sent');
+  await openChat(ben, 'ann');
+  await waitForStatus(ann, 'at two', 'read by 1 of 1');
+  await listItem(ben, 'messages', 'ann: at two').waitFor();
   await write(ben, 'fine');
-  await line(ann, 'messages', 'ben: fine').waitFor();
+  await listItem(ann, 'messages', 'ben: fine').waitFor();
 
-  await change(ann, 'at two', 'at three');
-  await line(ben, 'messages', 'ann: at three').waitFor();
-  await state(ben, 'at three', 'edited');
-  await line(ben, 'messages', 'fine').getByRole('button', { name: 'Recall' }).click();
-  for (const page of [ann, ben]) await line(page, 'messages', 'ben recalled a message').waitFor();
+  await editMessage(ann, 'at two', 'at three');
+  await listItem(ben, 'messages', 'ann: at three').waitFor();
+  await waitForStatus(ben, 'at three', 'edited');
+  await listItem(ben, 'messages', 'fine').getByRole('button', { name: 'Recall' }).click();
+  for (const page of [ann, ben]) await listItem(page, 'messages', 'ben recalled a message').waitFor();
   assert.equal(await ben.locator('#messages button').count(), 0, 'neither a recall nor a message of somebody else can be edited');
 
   // Reading on one device is seen on the other one.
-  const laptop = await person(t, 'ben');
+  const laptop = await openApp(t, 'ben');
   await write(ann, 'are you there?');
-  await line(laptop, 'chats', /are you there\?$/).waitFor();
+  await listItem(laptop, 'chats', /are you there\?$/).waitFor();
 
   // An interrupted connection: what was written meanwhile arrives, once.
   await node.wkctl('restart', 'gateway');
   await write(ann, 'back again');
-  await line(ben, 'messages', 'ann: back again').waitFor();
+  await listItem(ben, 'messages', 'ann: back again').waitFor();
   assert.equal(await ben.locator('#messages li', { hasText: 'back again' }).count(), 1);
 
   // Ben is away while Ann writes more than one page.
   await ben.evaluate(() => globalThis.app.sdk.disconnect());
-  for (let n = 0; n < 105; n += 1) await node.message('ann', 'ben', 1, `missed ${n}.`);
+  for (let n = 0; n < 105; n += 1) await node.sendText('ann', 'ben', 1, `missed ${n}.`);
   await ben.evaluate(() => globalThis.app.sdk.connect());
-  await line(ben, 'messages', 'missed 104.').waitFor();
+  await listItem(ben, 'messages', 'missed 104.').waitFor();
   assert.equal(await ben.locator('#messages li', { hasText: 'missed' }).count(), 105);
 });
 
-test('a group has old pages, new members and an assistant', async (t) => {
-  const [make, grow, answer] = samples('sh');
-  type(make);
-  const [ann, eve, older] = [await person(t, 'ann'), await person(t, 'eve'), await person(t, 'ann', olderSite)];
-  for (let n = 0; n < 40; n += 1) await node.message('ben', 'team', 2, `note ${n}.`);
-  await open(ann, 'team');
-  await line(ann, 'messages', 'note 39.').waitFor();
+test('a group pages through history, adds members and streams a reply', async (t) => {
+  const [createGroup, addMembers, streamReply] = samples('sh');
+  runCommand(createGroup);
+  const [ann, eve, older] = [await openApp(t, 'ann'), await openApp(t, 'eve'), await openApp(t, 'ann', olderSite)];
+  for (let n = 0; n < 40; n += 1) await node.sendText('ben', 'team', 2, `note ${n}.`);
+  await openChat(ann, 'team');
+  await listItem(ann, 'messages', 'note 39.').waitFor();
   assert.equal(await ann.locator('#messages li').count(), 30);
   await ann.click('#older');
-  await line(ann, 'messages', 'ann: Welcome!').waitFor();
+  await listItem(ann, 'messages', 'ann: Welcome!').waitFor();
   await ann.click('#older');
   assert.equal(await ann.locator('#messages li').count(), 41);
 
-  await open(older, 'team');
-  await line(older, 'messages', 'note 39.').waitFor();
+  await openChat(older, 'team');
+  await listItem(older, 'messages', 'note 39.').waitFor();
 
-  type(grow);
+  runCommand(addMembers);
   // The answer as it is typed: first without the commands after its first words.
-  const rest = answer.indexOf('\n', answer.indexOf('It is')) + 1;
-  type(answer.slice(0, rest));
-  await line(ann, 'messages', /^bot: It is $/).waitFor();
+  const rest = streamReply.indexOf('\n', streamReply.indexOf('It is')) + 1;
+  runCommand(streamReply.slice(0, rest));
+  await listItem(ann, 'messages', /^bot: It is $/).waitFor();
   // Somebody who comes in the middle of the answer sees its beginning.
-  const late = await person(t, '王芳');
-  await line(late, 'chats', 'team: It is').waitFor();
-  await open(late, 'team');
-  await line(late, 'messages', /^bot: It is $/).waitFor();
-  type(answer.slice(answer.indexOf('event='), answer.indexOf('\n', answer.indexOf('event=')) + 1) + answer.slice(rest));
-  for (const page of [ann, late]) await line(page, 'messages', /^bot: It is noon\.$/).waitFor();
+  const late = await openApp(t, '王芳');
+  await listItem(late, 'chats', 'team: It is').waitFor();
+  await openChat(late, 'team');
+  await listItem(late, 'messages', /^bot: It is $/).waitFor();
+  runCommand(streamReply.slice(streamReply.indexOf('event='), streamReply.indexOf('\n', streamReply.indexOf('event=')) + 1) + streamReply.slice(rest));
+  for (const page of [ann, late]) await listItem(page, 'messages', /^bot: It is noon\.$/).waitFor();
   // The SDK 1.3.5 shows the text once, as it grows and from the history.
-  await line(older, 'messages', /^bot: It is noon\.$/).waitFor();
+  await listItem(older, 'messages', /^bot: It is noon\.$/).waitFor();
   await older.reload();
-  await open(older, 'team');
-  await line(older, 'messages', /^bot: It is noon\.$/).waitFor();
+  await openChat(older, 'team');
+  await listItem(older, 'messages', /^bot: It is noon\.$/).waitFor();
   assert.equal(await older.locator('#messages li', { hasText: 'noon' }).count(), 1);
-  await line(eve, 'chats', 'team: It is noon.').waitFor();
-  await open(eve, 'team');
-  await line(eve, 'messages', /^bot: It is noon\.$/).waitFor();
+  await listItem(eve, 'chats', 'team: It is noon.').waitFor();
+  await openChat(eve, 'team');
+  await listItem(eve, 'messages', /^bot: It is noon\.$/).waitFor();
   assert.equal(await eve.locator('#messages li').count(), 1, 'nothing from before');
   // Eve and 王芳 read it, Ben does not.
   await write(ann, 'thanks');
-  await state(ann, 'thanks', 'read by 2 of 3');
+  await waitForStatus(ann, 'thanks', 'read by 2 of 3');
 });
 
-test('names need not be ASCII, text stays text, and odd payloads break nothing', async (t) => {
-  await node.message('josé', '王芳', 1, '<b>你好</b>');
+test('non-ASCII names work, HTML is escaped, and malformed payloads are tolerated', async (t) => {
+  await node.sendText('josé', '王芳', 1, '<b>你好</b>');
   const send = (from_uid, payload) => node.call('/message/send', { from_uid, channel_id: '王芳', channel_type: 1, payload: base64(payload) });
   await send('josé', { type: 99, cmd: 'react' });
   await send('odd', { type: 1000, extra: [{}] });
   await send('odder', { type: 1, content: { toString: 1 } });
-  const [fang, jose] = [await person(t, '王芳'), await person(t, 'josé')];
-  for (const name of ['odd', 'odder']) await line(fang, 'chats', `${name}: (unreadable message)`).waitFor();
-  await open(fang, 'josé');
-  await open(jose, '王芳');
-  for (const page of [fang, jose]) await line(page, 'messages', 'josé: <b>你好</b>').waitFor();
+  const [fang, jose] = [await openApp(t, '王芳'), await openApp(t, 'josé')];
+  for (const name of ['odd', 'odder']) await listItem(fang, 'chats', `${name}: (unreadable message)`).waitFor();
+  await openChat(fang, 'josé');
+  await openChat(jose, '王芳');
+  for (const page of [fang, jose]) await listItem(page, 'messages', 'josé: <b>你好</b>').waitFor();
   assert.equal(await fang.locator('#messages li').count(), 1, 'a command is no line');
 
   // Times of chats are whole seconds.
   const second = Math.floor(Date.now() / 1000);
   await until(() => Date.now() / 1000 >= second + 1);
-  await node.message('odd', '王芳', 1, 'to the top');
+  await node.sendText('odd', '王芳', 1, 'to the top');
   await fang.locator('#chats li:first-child', { hasText: 'odd: to the top' }).waitFor();
 });
 
-test('refused messages and edits are shown as such', async (t) => {
-  type(samples('sh').at(-1));
-  const eve = await person(t, 'eve');
-  await start(eve, 'ben');
+test('refused messages and edits show their reason', async (t) => {
+  runCommand(samples('sh').at(-1));
+  const eve = await openApp(t, 'eve');
+  await startChat(eve, 'ben');
   await write(eve, 'let me in');
-  await state(eve, 'let me in', 'not sent: reason 4');
-  await line(eve, 'chats', 'ben: not sent').waitFor();
+  await waitForStatus(eve, 'let me in', 'not sent: reason 4');
+  await listItem(eve, 'chats', 'ben: not sent').waitFor();
 
-  await start(eve, 'max');
+  await startChat(eve, 'max');
   for (const text of ['rude', 'sorry']) await write(eve, text);
-  await state(eve, 'sorry', 'sent');
+  await waitForStatus(eve, 'sorry', 'sent');
   await moderate('eve', 'max', 1, 'removed');
-  await change(eve, 'removed', 'rude again');
+  await editMessage(eve, 'removed', 'rude again');
   await eve.locator('#notice', { hasText: 'a backend has edited' }).waitFor();
-  await open(eve, 'ben');
-  await state(eve, 'let me in', 'not sent: reason 4');
+  await openChat(eve, 'ben');
+  await waitForStatus(eve, 'let me in', 'not sent: reason 4');
 
   await node.call('/user/device_quit', { uid: 'eve', device_flag: -1 });
   await eve.getByText('You are signed out').waitFor();
   await write(eve, 'anybody?');
-  await state(eve, 'anybody?', 'not sent: signed out');
+  await waitForStatus(eve, 'anybody?', 'not sent: signed out');
 });
 
-test('the page renews an expired token, and waits for a busy node', async (t) => {
-  await node.message('lea', 'kim', 1, 'first');
-  const kim = await person(t, 'kim');
-  await line(kim, 'chats', 'lea: first').waitFor();
+test('the app renews an expired token and retries after 503', async (t) => {
+  await node.sendText('lea', 'kim', 1, 'first');
+  const kim = await openApp(t, 'kim');
+  await listItem(kim, 'chats', 'lea: first').waitFor();
   // More refusals than the SDK's own three attempts.
   let refusals = 4;
   const busy = { status: 503, json: {}, headers: { 'Retry-After': '0', 'Access-Control-Allow-Origin': '*', 'Access-Control-Expose-Headers': 'Retry-After' } };
   await kim.route('**/channel/messagesync', (route) => refusals-- > 0 ? route.fulfill(busy) : route.continue());
-  await kim.evaluate((token) => globalThis.app.expire(token), expired('kim'));
-  await open(kim, 'lea');
-  await line(kim, 'messages', 'lea: first').waitFor();
+  await kim.evaluate((token) => globalThis.app.expire(token), expiredToken('kim'));
+  await openChat(kim, 'lea');
+  await listItem(kim, 'messages', 'lea: first').waitFor();
 
   // The token has expired when the SDK connects again.
   await kim.evaluate(() => globalThis.app.sdk.disconnect());
-  await node.message('lea', 'kim', 1, 'second');
-  await kim.evaluate((token) => { globalThis.app.sdk.config.token = token; globalThis.app.sdk.connect(); }, expired('kim'));
-  await line(kim, 'messages', 'lea: second').waitFor();
+  await node.sendText('lea', 'kim', 1, 'second');
+  await kim.evaluate((token) => { globalThis.app.sdk.config.token = token; globalThis.app.sdk.connect(); }, expiredToken('kim'));
+  await listItem(kim, 'messages', 'lea: second').waitFor();
   await moderate('kim', 'lea', 1, 'edited since');
-  await line(kim, 'messages', 'lea: edited since').waitFor();
+  await listItem(kim, 'messages', 'lea: edited since').waitFor();
 });
 
-test('the list has further pages', async (t) => {
-  await Promise.all(Array.from({ length: 105 }, (_, n) => node.message(`fan${n}`, 'star', 1, 'hello')));
+test('the conversation list loads further pages', async (t) => {
+  await Promise.all(Array.from({ length: 105 }, (_, n) => node.sendText(`fan${n}`, 'star', 1, 'hello')));
   await until(async () => (await node.call('/conversation/sync', { uid: 'star', msg_count: 1 })).length === 105, 'all conversations');
-  for (const at of [site, olderSite]) {
-    const star = await person(t, 'star', at);
-    await counts(star.locator('#chats li'), 100);
+  for (const host of [site, olderSite]) {
+    const star = await openApp(t, 'star', host);
+    await waitForCount(star.locator('#chats li'), 100);
     await star.click('#more');
-    await counts(star.locator('#chats li'), 105);
+    await waitForCount(star.locator('#chats li'), 105);
   }
 });
 
-test('the backend signs tokens for phones, and rings those that are offline', async () => {
+test('the backend signs tokens for phones and is notified of offline users', async () => {
   const { token } = await (await fetch(`http://${site}/login?user=joe&device=phone`)).json();
   const { flag, level } = JSON.parse(Buffer.from(token.split('.')[1], 'base64url').toString());
   assert.deepEqual([flag, level], [0, 1]);
-  await node.message('王芳', 'joe', 1, 'wake up');
-  await until(() => printed.includes('ring joe: a message from 王芳'), 'the webhook');
+  await node.sendText('王芳', 'joe', 1, 'wake up');
+  await until(() => backendOutput.includes('ring joe: a message from 王芳'), 'the webhook');
 });

@@ -11,19 +11,19 @@ import { createRequire } from 'node:module';
 import { createServer } from 'node:net';
 import { tmpdir } from 'node:os';
 import { delimiter, join } from 'node:path';
-import { setTimeout as pause } from 'node:timers/promises';
+import { setTimeout as sleep } from 'node:timers/promises';
 
-const packages = createRequire(join(process.env.WK_SDK_DIR, 'package.json'));
-const { chromium } = packages('playwright-core');
-const axe = readFileSync(packages.resolve('axe-core/axe.min.js'), 'utf8');
+const sdkRequire = createRequire(join(process.env.WK_SDK_DIR, 'package.json'));
+const { chromium } = sdkRequire('playwright-core');
+const axeSource = readFileSync(sdkRequire.resolve('axe-core/axe.min.js'), 'utf8');
 
 /** Operators of every node here: `ann` may do everything, `guest` looks, `clerk` looks and reads no messages. */
 export const PASSWORDS = { ann: 'pwd', guest: 'guest', clerk: 'clerk' };
 const RIGHTS = { ann: '*', guest: '[*:r]', clerk: '[*:r,texts:none]' };
 
 /** Listens on a port. Resolves to the server, or to nothing if the port is taken. */
-const listen = (port) => new Promise((done) => {
-  const server = createServer().once('error', () => done(undefined)).listen(port, '127.0.0.1', () => done(server));
+const listen = (port) => new Promise((resolve) => {
+  const server = createServer().once('error', () => resolve(undefined)).listen(port, '127.0.0.1', () => resolve(server));
 });
 
 /**
@@ -51,27 +51,27 @@ export async function freePorts(count) {
     assert.ok(port, 'the reserved ports are used up');
     const probe = await listen(port);
     if (!probe) continue;
-    await new Promise((done) => probe.close(done));
+    await new Promise((resolve) => probe.close(resolve));
     ports.push(port);
   }
   return ports;
 }
 
-/** For everything that comes by itself: a busy machine may need that long. Unit: s. */
-const PATIENCE = 90;
+/** Timeout of every wait. A busy machine may need that long. */
+const TIMEOUT_S = 90;
 
 /** Waits until `check` gives something; its last error is told when it never does. */
-export async function until(check, what = 'it', seconds = PATIENCE) {
-  const end = Date.now() + seconds * 1000;
-  for (let last; ; await pause(50)) {
+export async function until(check, description = 'it', seconds = TIMEOUT_S) {
+  const deadline = Date.now() + seconds * 1000;
+  for (let last; ; await sleep(50)) {
     try {
-      const found = await check();
-      if (found) return found;
-      last = found;
+      const result = await check();
+      if (result) return result;
+      last = result;
     } catch (error) {
       last = error;
     }
-    if (Date.now() > end) throw new Error(`${what}: not within ${seconds} s`, { cause: last });
+    if (Date.now() > deadline) throw new Error(`${description}: not within ${seconds} s`, { cause: last });
   }
 }
 
@@ -120,26 +120,26 @@ export class Node {
 
   /** Calls the business API: `POST` with a body, else `GET`. Answers with the decoded body. */
   async call(path, body) {
-    const answer = await fetch(`http://${this.api}${path}`, body === undefined ? {} : { method: 'POST', body: JSON.stringify(body) });
-    const text = await answer.text();
-    assert.ok(answer.ok, `${path}: ${answer.status} ${text}`);
+    const response = await fetch(`http://${this.api}${path}`, body === undefined ? {} : { method: 'POST', body: JSON.stringify(body) });
+    const text = await response.text();
+    assert.ok(response.ok, `${path}: ${response.status} ${text}`);
     return JSON.parse(text);
   }
 
   /** Sends a text message. */
-  message(from_uid, channel_id, channel_type, text) {
+  sendText(from_uid, channel_id, channel_type, text) {
     const payload = Buffer.from(JSON.stringify({ type: 1, content: text })).toString('base64');
     return this.call('/message/send', { header: { red_dot: 1 }, from_uid, channel_id, channel_type, payload });
   }
 
   /** Runs `wkctl` on this node; answers with what it printed. */
-  async wkctl(...words) {
-    const child = spawn(join(process.env.WK_BIN_DIR, 'wkctl'), ['--runtime', join(this.folder, 'r', '7'), ...words], { stdio: ['ignore', 'pipe', 'pipe'] });
+  async wkctl(...args) {
+    const child = spawn(join(process.env.WK_BIN_DIR, 'wkctl'), ['--runtime', join(this.folder, 'r', '7'), ...args], { stdio: ['ignore', 'pipe', 'pipe'] });
     let [out, err] = ['', ''];
     child.stdout.on('data', (data) => { out += data; });
     child.stderr.on('data', (data) => { err += data; });
-    const code = await new Promise((done) => child.on('close', done));
-    assert.equal(code, 0, `wkctl ${words.join(' ')}: ${err}`);
+    const code = await new Promise((resolve) => child.on('close', resolve));
+    assert.equal(code, 0, `wkctl ${args.join(' ')}: ${err}`);
     return out;
   }
 
@@ -150,12 +150,12 @@ export class Node {
   }
 }
 
-function found() {
+function findChromium() {
   // The headless shell has the same engine, and needs half the CPU time.
   const names = ['chromium-headless-shell', 'chromium', 'chromium-browser', 'google-chrome', 'google-chrome-stable'];
-  const all = names.flatMap((name) => (process.env.PATH ?? '').split(delimiter).map((folder) => join(folder, name)));
-  const there = (path) => { try { accessSync(path, constants.X_OK); return true; } catch { return false; } };
-  const path = process.env.WK_CHROMIUM ?? all.find(there);
+  const candidates = names.flatMap((name) => (process.env.PATH ?? '').split(delimiter).map((folder) => join(folder, name)));
+  const isExecutable = (path) => { try { accessSync(path, constants.X_OK); return true; } catch { return false; } };
+  const path = process.env.WK_CHROMIUM ?? candidates.find(isExecutable);
   if (!path) throw new Error('no Chromium: install the package chromium-headless-shell, or name a browser with WK_CHROMIUM');
   return path;
 }
@@ -169,64 +169,64 @@ export async function closeBrowser() {
 }
 
 /**
- * How somebody looks at a page.
- * @typedef {object} Eyes
+ * Options of a browser window.
+ * @typedef {object} PageOptions
  * @property {number} [width]
  * @property {boolean} [zh]
  * @property {boolean} [dark]
  * @property {string} [locale] of the browser, unless `zh` says it
  * @property {string} [timezoneId]
  * @property {boolean} [script]
- * @property {RegExp} [expects] messages in the console that are no fault
- * @property {string[]} [also] further servers that the page may ask, as `host:port`
+ * @property {RegExp} [expectedErrors] messages in the console that are no fault
+ * @property {string[]} [allowedHosts] further servers that the page may ask, as `host:port`
  * @property {string} [as] operator
- * @property {boolean} [trusting] takes any certificate
+ * @property {boolean} [ignoreTlsErrors] accepts any certificate
  * @property {object} [session] cookies of a window that has signed in
  */
 
 /**
  * A browser window of its own, with nobody signed in. `t`: the test that it belongs to.
  * @param {import('node:test').TestContext} t
- * @param {Eyes} eyes
+ * @param {PageOptions} options
  */
-export async function look(t, eyes = {}) {
-  const { width = 1440, zh = false, locale = zh ? 'zh-CN' : 'en-US', timezoneId, dark = false, script = true, expects = /(?!)/, also = [], trusting = false, session } = eyes;
+export async function openPage(t, options = {}) {
+  const { width = 1440, zh = false, locale = zh ? 'zh-CN' : 'en-US', timezoneId, dark = false, script = true, expectedErrors = /(?!)/, allowedHosts = [], ignoreTlsErrors = false, session } = options;
   browser ??= await chromium.launch({
-    executablePath: found(),
-    timeout: PATIENCE * 1000,
+    executablePath: findChromium(),
+    timeout: TIMEOUT_S * 1000,
     // The browser's own errands would be refused, or would look for hosts that no test needs.
     args: ['--disable-quic', '--no-first-run', '--disable-background-networking', '--disable-component-update', '--disable-sync'],
   });
   const context = await browser.newContext({
-    viewport: { width, height: 900 }, colorScheme: dark ? 'dark' : 'light', locale, timezoneId, javaScriptEnabled: script, ignoreHTTPSErrors: trusting, storageState: session,
+    viewport: { width, height: 900 }, colorScheme: dark ? 'dark' : 'light', locale, timezoneId, javaScriptEnabled: script, ignoreHTTPSErrors: ignoreTlsErrors, storageState: session,
   });
-  context.setDefaultTimeout(PATIENCE * 1000);
+  context.setDefaultTimeout(TIMEOUT_S * 1000);
   const page = await context.newPage();
-  const faults = [];
-  let own;
-  page.on('console', (line) => { if (['error', 'warning'].includes(line.type()) && !expects.test(line.text())) faults.push(`console: ${line.text()}`); });
-  page.on('pageerror', (error) => faults.push(`script: ${error.message}`));
+  const errors = [];
+  let ownHost;
+  page.on('console', (line) => { if (['error', 'warning'].includes(line.type()) && !expectedErrors.test(line.text())) errors.push(`console: ${line.text()}`); });
+  page.on('pageerror', (error) => errors.push(`script: ${error.message}`));
   page.on('request', (request) => {
     const { protocol, host } = new URL(request.url());
-    own ??= host;
-    if (!['data:', 'blob:'].includes(protocol) && host !== own && !also.includes(host)) faults.push(`asks ${host}: ${request.url()}`);
+    ownHost ??= host;
+    if (!['data:', 'blob:'].includes(protocol) && host !== ownHost && !allowedHosts.includes(host)) errors.push(`asks ${host}: ${request.url()}`);
   });
   t.after(async () => {
     await context.close();
-    assert.deepEqual(faults, [], 'what the browser complains about');
+    assert.deepEqual(errors, [], 'what the browser complains about');
   });
   return page;
 }
 
 /**
- * A window in which somebody has signed in, unless the eyes have a session, and sees `path` of the manager.
- * @param {Eyes} eyes
+ * A window in which somebody has signed in, unless the options have a session, and sees `path` of the manager.
+ * @param {PageOptions} options
  */
-export async function visit(t, node, path, eyes = {}) {
-  const { as = 'ann' } = eyes;
-  const page = await look(t, eyes);
+export async function visit(t, node, path, options = {}) {
+  const { as = 'ann' } = options;
+  const page = await openPage(t, options);
   await page.goto(`http://${node.manager}${path}`);
-  if (!eyes.session) {
+  if (!options.session) {
     await page.fill('[name="name"]', as);
     await page.fill('[name="password"]', PASSWORDS[as]);
     await page.click('form[action="/web/login"] button');
@@ -237,62 +237,62 @@ export async function visit(t, node, path, eyes = {}) {
 }
 
 /** Waits until this is seen on a page that does not change by itself. What had not answered within two seconds is there when it is loaded again. */
-export function shows(page, what) {
+export function reloadUntilVisible(page, locator) {
   return until(async () => {
-    if (!await what.first().isVisible()) await page.reload();
-    return what.first().isVisible();
-  }, String(what));
+    if (!await locator.first().isVisible()) await page.reload();
+    return locator.first().isVisible();
+  }, String(locator));
 }
 
 /** Waits until there are so many. */
-export const counts = (what, number) => until(async () => await what.count() === number, `${number} of ${what}`);
+export const waitForCount = (locator, count) => until(async () => await locator.count() === count, `${count} of ${locator}`);
 
 /** Text that people read is text, whatever it looks like: names for tests. */
-export const HOSTILE = [
+export const HOSTILE_NAMES = [
   '<script>document.title="taken"</script>', `"'><img src=x onerror=alert(1)>`, 'مرحبا بالعالم', '👩‍👩‍👧‍👦 群组 𝕏', `${'long'.repeat(50)}`, 'a/b?c=d&e#f %2F+',
 ];
 
 /** Fails where a page cannot be read, or not by everybody: sideways scroll, weak contrast, controls without names. */
-export async function readable(page, what = page.url()) {
-  const sideways = await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
-  assert.ok(sideways <= 0, `${what}: ${sideways} pixels beyond the edge at ${page.viewportSize().width}`);
+export async function checkAccessibility(page, description = page.url()) {
+  const overflow = await page.evaluate(() => document.documentElement.scrollWidth - document.documentElement.clientWidth);
+  assert.ok(overflow <= 0, `${description}: ${overflow} pixels beyond the edge at ${page.viewportSize().width}`);
   // Not as a `<script>`: the policy of the pages forbids it.
-  await page.evaluate(axe);
+  await page.evaluate(axeSource);
   const { violations } = await page.evaluate(() => globalThis.axe.run(document, { resultTypes: ['violations'], runOnly: ['wcag2a', 'wcag2aa'] }));
-  const told = violations.flatMap(({ id, nodes }) => nodes.slice(0, 3).map((node) => `${id}: ${node.html.slice(0, 160)} ${node.failureSummary ?? ''}`));
-  assert.deepEqual(told, [], what);
+  const failures = violations.flatMap(({ id, nodes }) => nodes.slice(0, 3).map((node) => `${id}: ${node.html.slice(0, 160)} ${node.failureSummary ?? ''}`));
+  assert.deepEqual(failures, [], description);
 }
 
 /**
  * The page at `path` on a phone, a tablet and a large screen, light and dark, in both languages, with and without scripts.
- * @param {Eyes} how
+ * @param {PageOptions} options
  */
-export async function readableEverywhere(t, node, path, how = {}) {
-  const looks = [
+export async function checkAllLayouts(t, node, path, options = {}) {
+  const layouts = [
     { width: 390, dark: false, zh: false }, { width: 390, dark: true, zh: true }, { width: 1024, dark: false, zh: true }, { width: 1600, dark: true, zh: false },
   ];
   let session;
-  for (const { width, dark, zh } of looks) {
-    const page = await visit(t, node, path, { width, dark, zh, session, ...how });
-    await readable(page, `${path} at ${width}${dark ? ', dark' : ''}${zh ? ', Chinese' : ''}`);
+  for (const { width, dark, zh } of layouts) {
+    const page = await visit(t, node, path, { width, dark, zh, session, ...options });
+    await checkAccessibility(page, `${path} at ${width}${dark ? ', dark' : ''}${zh ? ', Chinese' : ''}`);
     session ??= await page.context().storageState();
     await page.context().close();
   }
-  const page = await visit(t, node, path, { script: false, session, ...how });
+  const page = await visit(t, node, path, { script: false, session, ...options });
   assert.ok(await page.locator('#main h1').isVisible(), `${path} without scripts`);
 }
 
 /** Everything that can be clicked can be reached with the key Tab, or with arrows from what is. */
-export async function reachableByKeys(page) {
+export async function checkKeyboardAccess(page) {
   const total = await page.evaluate(() => {
-    const all = /** @type {HTMLElement[]} */ ([...document.querySelectorAll('a[href], button, input:not([type="hidden"]), select, textarea, summary')]);
-    const seen = all.filter((one) => one.checkVisibility({ visibilityProperty: true }) && !one.matches(':disabled, [data-arrows] [tabindex="-1"]'));
-    seen.forEach((one, i) => { one.dataset.key = String(i); });
-    return seen.length;
+    const controls = /** @type {HTMLElement[]} */ ([...document.querySelectorAll('a[href], button, input:not([type="hidden"]), select, textarea, summary')]);
+    const visible = controls.filter((element) => element.checkVisibility({ visibilityProperty: true }) && !element.matches(':disabled, [data-arrows] [tabindex="-1"]'));
+    visible.forEach((element, i) => { element.dataset.key = String(i); });
+    return visible.length;
   });
   const reached = new Set();
   const missing = () => page.evaluate((keys) => [...document.querySelectorAll('[data-key]')]
-    .filter((one) => !keys.includes(one.getAttribute('data-key'))).map((one) => one.outerHTML.slice(0, 160)), [...reached]);
+    .filter((element) => !keys.includes(element.getAttribute('data-key'))).map((element) => element.outerHTML.slice(0, 160)), [...reached]);
   // Parts that are refreshed meanwhile may get more of them.
   for (let i = 0; i < total || i < total * 2 + 20 && (await missing()).length > 0; i += 1) {
     await page.keyboard.press('Tab');

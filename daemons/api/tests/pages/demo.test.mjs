@@ -6,7 +6,7 @@ import { execFileSync, spawn } from 'node:child_process';
 import { readFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, counts, look, reachableByKeys, readable, until, visit } from './browser.mjs';
+import { Node, closeBrowser, waitForCount, openPage, checkKeyboardAccess, checkAccessibility, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -16,8 +16,8 @@ after(async () => { await closeBrowser(); await node?.stop(); });
 const panel = (page, who) => page.locator(`.client[data-user="${who}"]`);
 
 /** A visitor whose two people have said what they say at first, and read it where both are seen. */
-async function visitor(t, eyes = {}, address = `http://${node.demo}/chatdemo`) {
-  const page = await look(t, { also: [node.ws], ...eyes });
+async function openDemo(t, options = {}, address = `http://${node.demo}/chatdemo`) {
+  const page = await openPage(t, { allowedHosts: [node.ws], ...options });
   await page.goto(address);
   await page.locator('.client[data-user="ben"] .convs :nth-child(2) .count:text-is("1")').waitFor({ state: 'attached' });
   if (await panel(page, 'ben').isVisible()) for (const who of ['ann', 'ben']) await panel(page, who).locator('.told').getByText(/^(read|已读)$/).waitFor();
@@ -30,30 +30,30 @@ async function write(page, who, text) {
 }
 
 /** Waits until the texts of the open conversation that match are these, in their order. */
-async function said(page, who, wanted, texts) {
-  const all = async () => (await panel(page, who).locator('.say p').allTextContents()).filter((text) => wanted.test(text));
+async function expectMessages(page, who, pattern, texts) {
+  const all = async () => (await panel(page, who).locator('.say p').allTextContents()).filter((text) => pattern.test(text));
   // Told with all of them when they never are.
   await until(async () => (await all()).join('\n') === texts.join('\n')).catch(() => {});
   assert.deepEqual(await all(), texts, who);
 }
 
 /** The instance of a part, as the supervisor sees it. */
-const instance = async (name) => JSON.parse(await node.wkctl('status', '-o', 'json')).instances.find((one) => one.name === `${name}@0`);
+const instance = async (name) => JSON.parse(await node.wkctl('status', '-o', 'json')).instances.find((candidate) => candidate.name === `${name}@0`);
 
 /** Waits until another process is there for this one, and ready. */
-const replaced = ({ name, pid }) => until(async () => {
+const waitForReplacement = ({ name, pid }) => until(async () => {
   const now = await instance(name.replace('@0', ''));
   return now.pid !== pid && now.state === 'ready';
 }, `the next ${name}`);
 
 /** The port of a server that brings its connections to the demo, and nowhere else. */
-async function forwarded(t, host, make) {
-  const server = make((socket) => {
+async function startProxy(t, host, createListener) {
+  const server = createListener((socket) => {
     const inner = connect(Number(node.demo.split(':')[1]), '127.0.0.1');
     socket.pipe(inner).pipe(socket);
-    for (const one of [socket, inner]) one.on('error', () => { socket.destroy(); inner.destroy(); });
+    for (const end of [socket, inner]) end.on('error', () => { socket.destroy(); inner.destroy(); });
   });
-  await new Promise((done) => server.listen(0, host, () => done(undefined)));
+  await new Promise((resolve) => server.listen(0, host, () => resolve(undefined)));
   t.after(() => server.close());
   return server.address().port;
 }
@@ -71,68 +71,68 @@ async function history(page) {
   return messages.map((message) => ({ ...message, payload: Buffer.from(message.payload, 'base64').toString() }));
 }
 
-const seconds = async (line) => Number.parseFloat((await line.textContent()).replace(/[^\d.]*(?=\d)/, ''));
+const parseSeconds = async (line) => Number.parseFloat((await line.textContent()).replace(/[^\d.]*(?=\d)/, ''));
 const textPayload = (content) => Buffer.from(JSON.stringify({ type: 1, content })).toString('base64');
 
-const lost = (page) => page.locator('.zero .figure').textContent();
+const disconnectCount = (page) => page.locator('.zero .figure').textContent();
 
-test('a conversation is in order, whatever comes first, twice or late', async () => {
-  const source = readFileSync(new URL('../../assets/demo/talk.js', import.meta.url), 'base64');
-  const { Talk } = await import(`data:text/javascript;base64,${source}`);
-  const talk = new Talk('ann'), text = (seq, from, content) => ({ seq, no: `n${seq}`, from, payload: { type: 1, content } });
-  for (const message of [text(2, 'ben', 'b'), text(4, 'ben', 'd'), text(1, 'ben', 'a'), text(2, 'ben', 'b')]) talk.take(message);
-  assert.deepEqual([talk.got, talk.torn, talk.unread], [2, true, 3]);
-  talk.wait({ no: 'n5', from: 'ann', payload: { type: 1, content: 'waits' } });
-  assert.deepEqual(talk.lines.map((line) => line.text), ['a', 'b', 'd', 'waits']);
-  talk.whole(3);
-  assert.deepEqual([talk.got, talk.torn], [4, false]);
+test('a conversation orders early, duplicate and late messages', async () => {
+  const source = readFileSync(new URL('../../assets/demo/conversation.js', import.meta.url), 'base64');
+  const { Conversation } = await import(`data:text/javascript;base64,${source}`);
+  const conversation = new Conversation('ann'), text = (seq, from, content) => ({ seq, no: `n${seq}`, from, payload: { type: 1, content } });
+  for (const message of [text(2, 'ben', 'b'), text(4, 'ben', 'd'), text(1, 'ben', 'a'), text(2, 'ben', 'b')]) conversation.add(message);
+  assert.deepEqual([conversation.completeSeq, conversation.hasGap, conversation.unread], [2, true, 3]);
+  conversation.addPending({ no: 'n5', from: 'ann', payload: { type: 1, content: 'waits' } });
+  assert.deepEqual(conversation.lines.map((line) => line.text), ['a', 'b', 'd', 'waits']);
+  conversation.markComplete(3);
+  assert.deepEqual([conversation.completeSeq, conversation.hasGap], [4, false]);
   // A user who answers has read.
-  talk.take(text(5, 'ann', 'e'));
-  assert.deepEqual([talk.unread, talk.lines.length], [0, 4]);
+  conversation.add(text(5, 'ann', 'e'));
+  assert.deepEqual([conversation.unread, conversation.lines.length], [0, 4]);
   // The newest version wins, also if it comes before an older one, or before the message.
-  for (const [seq, version, content] of [[1, 2, 'A2'], [1, 1, 'A1'], [6, 1, 'F']]) talk.edit({ ...text(seq, 'ben', content), version });
-  talk.edit({ ...text(2, 'ben'), version: 1, payload: { type: 1999 } });
-  talk.take(text(6, 'ben', 'f'));
-  assert.deepEqual(talk.lines.map((line) => line.gone || line.text), ['A2', true, 'd', 'e', 'F']);
+  for (const [seq, version, content] of [[1, 2, 'A2'], [1, 1, 'A1'], [6, 1, 'F']]) conversation.edit({ ...text(seq, 'ben', content), version });
+  conversation.edit({ ...text(2, 'ben'), version: 1, payload: { type: 1999 } });
+  conversation.add(text(6, 'ben', 'f'));
+  assert.deepEqual(conversation.lines.map((line) => line.recalled || line.text), ['A2', true, 'd', 'e', 'F']);
 });
 
-test('the story is that of the last message during which a part was dead', async () => {
-  const source = readFileSync(new URL('../../assets/demo/story.js', import.meta.url), 'base64');
-  const { Story } = await import(`data:text/javascript;base64,${source}`);
-  const story = new Story(), told = () => story.events().map(({ what, name, ms }) => `${name} ${what} ${ms ?? ''}`.trim());
-  const steps = (no, ...times) => ['written', 'stored', 'got'].forEach((what, i) => times[i] && story.step(what, no, times[i]));
+test('the timeline describes the last message that an outage affected', async () => {
+  const source = readFileSync(new URL('../../assets/demo/outage-timeline.js', import.meta.url), 'base64');
+  const { OutageTimeline } = await import(`data:text/javascript;base64,${source}`);
+  const timeline = new OutageTimeline(), events = () => timeline.events().map(({ step, name, ms }) => `${name} ${step} ${ms ?? ''}`.trim());
+  const steps = (no, ...times) => ['written', 'stored', 'got'].forEach((step, i) => times[i] && timeline.record(step, no, times[i]));
   steps('a', 1, 2, 3);
-  story.part('push', true);
-  story.part('push', false, 1);
-  assert.equal(story.told, null, 'it had arrived');
-  story.part('channel', true);
-  story.part('channel', true);
+  timeline.setState('push', true);
+  timeline.setState('push', false, 1);
+  assert.equal(timeline.affected, null, 'it had arrived');
+  timeline.setState('channel', true);
+  timeline.setState('channel', true);
   steps('b', 110);
   // The receiver may hear of a message before its sender, and the page of both before it hears that the part is back.
   steps('b', 0, 170, 160);
-  story.part('channel', false, 40);
+  timeline.setState('channel', false, 40);
   const all = ['channel dead 40', 'stored 60', 'got 50'];
-  assert.deepEqual(told(), all);
+  assert.deepEqual(events(), all);
   steps('c', 200, 201, 202);
-  assert.deepEqual(told(), all, 'nothing happened to the next one');
+  assert.deepEqual(events(), all, 'nothing happened to the next one');
   steps('d', 300);
-  story.part('user', true);
-  assert.deepEqual(told(), ['user dead']);
-  story.part('user', false, 9);
+  timeline.setState('user', true);
+  assert.deepEqual(events(), ['user dead']);
+  timeline.setState('user', false, 9);
   // The page kills a part and writes a moment later: what waited for the part did not arrive before it was back.
-  story.kill('channel', 400);
-  story.part('channel', true, undefined, 405);
+  timeline.kill('channel', 400);
+  timeline.setState('channel', true, undefined, 405);
   steps('e', 412, 551, 553);
-  story.part('channel', false, 150, 560);
-  assert.deepEqual(told(), ['channel dead 150', 'written 12', 'stored 151', 'got 153']);
+  timeline.setState('channel', false, 150, 560);
+  assert.deepEqual(events(), ['channel dead 150', 'written 12', 'stored 151', 'got 153']);
   // Nobody on this page killed it now.
-  story.part('channel', true, undefined, 9000);
+  timeline.setState('channel', true, undefined, 9000);
   steps('f', 9010, 9100, 9100);
-  assert.deepEqual(told(), ['channel dead', 'stored 90', 'got 90']);
+  assert.deepEqual(events(), ['channel dead', 'stored 90', 'got 90']);
 });
 
-test('two people chat at once, without a step by hand', async (t) => {
-  const page = await visitor(t);
+test('two users can chat without any setup', async (t) => {
+  const page = await openDemo(t);
   await write(page, 'ann', 'Hello <b>Ben</b>');
   await panel(page, 'ben').getByText('Hello <b>Ben</b>').waitFor();
   await panel(page, 'ann').locator('.told:text-is("read")').waitFor();
@@ -142,8 +142,8 @@ test('two people chat at once, without a step by hand', async (t) => {
   await typing;
 });
 
-test('a message is edited, liked and recalled, on both sides and after a reload', async (t) => {
-  const page = await visitor(t);
+test('edits, likes and recalls reach both sides and survive a reload', async (t) => {
+  const page = await openDemo(t);
   await write(page, 'ann', 'Helo');
   await panel(page, 'ben').getByText('Helo').waitFor();
   const [own, theirs] = ['ann', 'ben'].map((who) => panel(page, who).locator('.say').last());
@@ -164,8 +164,8 @@ test('a message is edited, liked and recalled, on both sides and after a reload'
   assert.doesNotMatch(JSON.stringify(await history(page)), /Hell?o/, 'the server has dropped the text');
 });
 
-test('edits of a backend appear, also those that were made offline, and the author cannot undo them', async (t) => {
-  const page = await visitor(t, { expects: /403/ }), { ann, ben } = await session(page);
+test('backend edits reach online and offline users, and the author cannot undo them', async (t) => {
+  const page = await openDemo(t, { expectedErrors: /403/ }), { ann, ben } = await session(page);
   const { message_idstr: message_id } = (await history(page)).find(({ payload }) => payload.includes('Half an hour'));
   const edit = (version, text) => node.call('/message/update',
     { login_uid: ann, channel_id: ben, channel_type: 1, message_id, expected_version: version, payload: textPayload(text) });
@@ -180,21 +180,21 @@ test('edits of a backend appear, also those that were made offline, and the auth
   await panel(page, 'ann').getByText('Not changed: edited_by_backend').waitFor();
 });
 
-test('a visitor reaches no message outside the session, whatever the body names', async (t) => {
-  const { key } = await session(await visitor(t)), other = await visitor(t), { ann, ben } = await session(other);
+test('a visitor cannot access messages of another session', async (t) => {
+  const { key } = await session(await openDemo(t)), other = await openDemo(t), { ann, ben } = await session(other);
   const [{ message_idstr: message_id }] = await history(other), theirs = { login_uid: ann, channel_id: ben, channel_type: 1 };
   await node.call('/message/update', { ...theirs, message_id, expected_version: '0', payload: textPayload('private') });
-  const ask = async (path, body) => (await fetch(`http://${node.demo}/chatdemo/${path}?who=ann&with=assistant&key=${key}`,
+  const post = async (path, body) => (await fetch(`http://${node.demo}/chatdemo/${path}?who=ann&with=assistant&key=${key}`,
     { method: 'POST', body: JSON.stringify({ ...theirs, ...body }) })).json();
-  assert.equal((await ask('message/update', { message_id, expected_version: '1', payload: textPayload('mine') })).code, 'message_not_found');
-  assert.deepEqual((await ask('channel/messageupdates', { update_cursor: '0' })).updates, []);
-  assert.deepEqual((await ask('message/readers', { message_seqs: [1] })).messages, []);
+  assert.equal((await post('message/update', { message_id, expected_version: '1', payload: textPayload('mine') })).code, 'message_not_found');
+  assert.deepEqual((await post('channel/messageupdates', { update_cursor: '0' })).updates, []);
+  assert.deepEqual((await post('message/readers', { message_seqs: [1] })).messages, []);
 });
 
-test('two prompts show an edit, a recall and the readers of a group', async (t) => {
-  const page = await visitor(t), told = panel(page, 'ann').locator('.told');
+test('the scenarios show an edit, a recall and the readers of a group', async (t) => {
+  const page = await openDemo(t), status = panel(page, 'ann').locator('.told');
   await panel(page, 'ann').getByRole('button', { name: 'Team' }).click();
-  await told.getByText('read by 1 of 2').waitFor();
+  await status.getByText('read by 1 of 2').waitFor();
   await page.getByRole('button', { name: 'Edit a message, then recall it' }).click();
   await panel(page, 'ben').getByText('Message recalled').waitFor();
   const { version, payload } = (await history(page)).at(-1);
@@ -204,29 +204,29 @@ test('two prompts show an edit, a recall and the readers of a group', async (t) 
   assert.match(await panel(page, 'ben').locator('time').last().textContent(), /^\d\d:\d\d$/);
 });
 
-test('the assistant answers word by word', async (t) => {
-  const page = await visitor(t);
+test('the assistant streams its reply', async (t) => {
+  const page = await openDemo(t);
   // Lengths of the text that were seen while it grew.
-  const grown = page.evaluate(() => new Promise((done) => {
+  const growthSteps = page.evaluate(() => new Promise((resolve) => {
     const lengths = new Set(), ann = document.querySelector('.client[data-user="ann"]');
     new MutationObserver(() => {
       const text = ann.querySelector('.caret');
       if (text) lengths.add(text.textContent.length);
-      else if (lengths.size) done(lengths.size);
+      else if (lengths.size) resolve(lengths.size);
     }).observe(ann, { childList: true, subtree: true });
   }));
   await page.getByRole('button', { name: 'Ask the assistant' }).click();
   await panel(page, 'ann').getByText(/no word is lost\.$/).waitFor();
-  assert.ok(await grown > 5, `${await grown} steps`);
+  assert.ok(await growthSteps > 5, `${await growthSteps} steps`);
   await page.reload();
   await panel(page, 'ann').getByRole('button', { name: 'Assistant' }).click();
   await panel(page, 'ann').getByText(/no word is lost\.$/).waitFor();
-  await counts(panel(page, 'ann').locator('.caret'), 0);
+  await waitForCount(panel(page, 'ann').locator('.caret'), 0);
   assert.equal(await panel(page, 'ann').getByText('edited').count(), 0, 'the end of a stream is no edit');
 });
 
-test('what comes while somebody is offline waits for him, in order and unread', async (t) => {
-  const page = await visitor(t);
+test('messages to an offline user arrive in order and unread', async (t) => {
+  const page = await openDemo(t);
   await panel(page, 'ben').getByRole('button', { name: 'Team' }).click();
   await panel(page, 'ben').getByRole('button', { name: 'Go offline' }).click();
   for (let i = 0; i < 50; i += 1) await write(page, 'ann', `message ${i}`);
@@ -238,22 +238,22 @@ test('what comes while somebody is offline waits for him, in order and unread', 
   await panel(page, 'ben').getByRole('button', { name: 'Team' }).waitFor();
   // A reload opens the first conversation: all is read then.
   await panel(page, 'ben').getByText('message 49').waitFor();
-  await said(page, 'ben', /^message/, Array.from({ length: 50 }, (_, i) => `message ${i}`));
+  await expectMessages(page, 'ben', /^message/, Array.from({ length: 50 }, (_, i) => `message ${i}`));
   await panel(page, 'ann').locator('.told:text-is("read")').waitFor();
 });
 
-test('a message that is written offline leaves with the next connection, also after a reload', async (t) => {
-  const page = await visitor(t);
+test('a message written offline is sent on reconnect, also after a reload', async (t) => {
+  const page = await openDemo(t);
   await panel(page, 'ann').getByRole('button', { name: 'Go offline' }).click();
   await write(page, 'ann', 'from a tunnel');
   await panel(page, 'ann').getByText('waits for a connection').waitFor();
   await page.reload();
   await panel(page, 'ben').getByText('from a tunnel').waitFor();
-  await said(page, 'ben', /tunnel/, ['from a tunnel']);
+  await expectMessages(page, 'ben', /tunnel/, ['from a tunnel']);
 });
 
-test('every worker and the storage die while both write, and nobody notices', async (t) => {
-  const page = await visitor(t);
+test('killing each worker and the cluster daemon loses no message or connection', async (t) => {
+  const page = await openDemo(t);
   await panel(page, 'ben').getByRole('button', { name: 'Team' }).click();
   await page.evaluate(() => {
     const forms = ['ann', 'ben'].map((who) => /** @type {HTMLFormElement} */ (document.querySelector(`.client[data-user="${who}"] form`)));
@@ -265,10 +265,10 @@ test('every worker and the storage die while both write, and nobody notices', as
     Object.assign(globalThis, { written: () => number, stop: () => clearInterval(timer) });
   });
   // Ann writes to Ben, Ben to the team, of which Ann is one: so both have unread messages.
-  for (const part of ['worker.user', 'worker.channel', 'worker.push', 'cluster']) {
-    const last = await instance(part);
+  for (const name of ['worker.user', 'worker.channel', 'worker.push', 'cluster']) {
+    const last = await instance(name);
     process.kill(last.pid, 'SIGKILL');
-    await replaced(last);
+    await waitForReplacement(last);
     const before = await page.evaluate(() => globalThis.written());
     await page.waitForFunction((enough) => globalThis.written() > enough, before + 10);
   }
@@ -277,23 +277,23 @@ test('every worker and the storage die while both write, and nobody notices', as
   await panel(page, 'ben').locator(`.convs .count:text-is("${count}")`).waitFor();
   await panel(page, 'ann').locator(`.convs .count:text-is("${count}")`).waitFor();
   const { ann, ben } = await session(page);
-  const talks = await node.call('/conversation/sync', { uid: ben, msg_count: 1 });
-  assert.equal(talks.find((talk) => talk.channel_id === ann).unread, count, 'the server counts as the page does');
+  const conversations = await node.call('/conversation/sync', { uid: ben, msg_count: 1 });
+  assert.equal(conversations.find((conversation) => conversation.channel_id === ann).unread, count, 'the server counts as the page does');
   await panel(page, 'ben').getByRole('button', { name: 'Ann' }).click();
   await panel(page, 'ann').getByRole('button', { name: 'Team' }).click();
   for (const who of ['ann', 'ben']) {
     await panel(page, who).getByText(`m${count - 1}`, { exact: true }).waitFor();
-    await said(page, who, /^m\d+$/, all.slice(-200));
+    await expectMessages(page, who, /^m\d+$/, all.slice(-200));
   }
-  assert.equal(await lost(page), '0');
+  assert.equal(await disconnectCount(page), '0');
 });
 
-test('a visitor kills a worker, and sees how long it was away', async (t) => {
-  const page = await visitor(t);
+test('a visitor kills a worker and sees its downtime', async (t) => {
+  const page = await openDemo(t);
   for (let i = 0; i < 6; i += 1) {
     const last = await instance('worker.push');
     await page.getByRole('button', { name: 'Kill worker.push' }).click();
-    await replaced(last);
+    await waitForReplacement(last);
   }
   await page.locator('.hops li', { hasText: 'worker.push' }).getByText(/^back after/).waitFor();
   // However often: the supervisor does not take it for a crash loop, and waits no longer from kill to kill.
@@ -302,31 +302,31 @@ test('a visitor kills a worker, and sees how long it was away', async (t) => {
   assert.ok(ends.length > 3 && ends.every((text) => text.endsWith('next try in 0.0 s')), ends.join('\n'));
   await page.getByRole('button', { name: 'Kill a worker, then write' }).click();
   await panel(page, 'ben').getByText('Written while').waitFor();
-  const [dead, written] = await Promise.all(['was dead for', 'written after'].map((step) => seconds(page.locator('.story').getByText(step).locator('span'))));
+  const [dead, written] = await Promise.all(['was dead for', 'written after'].map((step) => parseSeconds(page.locator('.story').getByText(step).locator('span'))));
   assert.ok(dead >= 1 && written < dead, `dead for ${dead} s, written after ${written} s`);
-  assert.equal(await lost(page), '0');
+  assert.equal(await disconnectCount(page), '0');
 });
 
-test('a worker is left dead, and the last message tells of it', async (t) => {
-  const page = await visitor(t), story = page.locator('.story');
-  assert.equal(await story.isVisible(), false);
+test('the timeline shows the delays while a worker is kept down', async (t) => {
+  const page = await openDemo(t), timeline = page.locator('.story');
+  assert.equal(await timeline.isVisible(), false);
   await page.getByLabel('Leave it dead for 5 s').check();
   await page.getByRole('button', { name: 'Kill a worker, then write' }).click();
-  await story.getByText('worker.channel is dead').waitFor();
+  await timeline.getByText('worker.channel is dead').waitFor();
   await panel(page, 'ben').getByText('Written while').waitFor();
   const back = page.locator('.hops li', { hasText: 'worker.channel' }).getByText(/^back after/);
-  assert.ok(await seconds(back) >= 4.9, await back.textContent());
+  assert.ok(await parseSeconds(back) >= 4.9, await back.textContent());
   // It was written after the death: both waited for the worker.
-  const told = await Promise.all(['worker.channel was dead for', 'acknowledged after', 'delivered after'].map((step) => seconds(story.getByText(step).locator('span'))));
-  assert.equal(told[0], await seconds(back), 'one number for one death');
-  assert.ok(told[1] > 4 && told[2] > 4, `${told}`);
-  assert.ok(await seconds(story.getByText('written after').locator('span')) < told[1]);
-  await readable(page);
-  assert.equal(await lost(page), '0');
+  const durations = await Promise.all(['worker.channel was dead for', 'acknowledged after', 'delivered after'].map((step) => parseSeconds(timeline.getByText(step).locator('span'))));
+  assert.equal(durations[0], await parseSeconds(back), 'one number for one death');
+  assert.ok(durations[1] > 4 && durations[2] > 4, `${durations}`);
+  assert.ok(await parseSeconds(timeline.getByText('written after').locator('span')) < durations[1]);
+  await checkAccessibility(page);
+  assert.equal(await disconnectCount(page), '0');
 });
 
-test('an edit arrives although a worker was dead when it was made', async (t) => {
-  const page = await visitor(t);
+test('an edit made while a worker is down is delivered', async (t) => {
+  const page = await openDemo(t);
   await page.getByLabel('Leave it dead for 5 s').check();
   await page.getByRole('button', { name: 'Kill worker.push' }).click();
   await page.locator('.hops li.dead').waitFor();
@@ -335,55 +335,55 @@ test('an edit arrives although a worker was dead when it was made', async (t) =>
   await panel(page, 'ben').getByText('很长很长').waitFor();
 });
 
-test('the ten lines for an own app are Ann', async (t) => {
-  const page = await visitor(t);
+test('the sample code connects as Ann', async (t) => {
+  const page = await openDemo(t);
   await page.getByRole('button', { name: 'Use it in your app' }).click();
-  await readable(page);
+  await checkAccessibility(page);
   const program = await page.locator('#app pre').textContent();
   assert.equal(program.split('\n').length, 10);
-  await (await look(t)).evaluate(program);
+  await (await openPage(t)).evaluate(program);
   await page.getByRole('button', { name: 'Close' }).click();
   await panel(page, 'ben').getByText('Hello from my app').waitFor();
-  const own = spawn(process.execPath, ['-e', program], { stdio: ['ignore', 'pipe', 'inherit'] });
-  t.after(() => own.kill());
-  let shown = '';
-  own.stdout.on('data', (data) => { shown += data; });
+  const child = spawn(process.execPath, ['-e', program], { stdio: ['ignore', 'pipe', 'inherit'] });
+  t.after(() => child.kill());
+  let output = '';
+  child.stdout.on('data', (data) => { output += data; });
   await panel(page, 'ben').getByText('Hello from my app').nth(1).waitFor();
   await write(page, 'ben', '你好');
-  await until(() => /^demo-ben-\w+ .*"你好"/m.test(shown), 'the text');
+  await until(() => /^demo-ben-\w+ .*"你好"/m.test(output), 'the text');
 });
 
-test('Ben goes to a phone', async (t) => {
+test('the phone link opens the session as Ben', async (t) => {
   // Browsers find such names on this machine, and the page takes them for those of another one.
   const host = `http://phone.localhost:${node.demo.split(':')[1]}`;
-  const page = await visitor(t, {}, `${host}/chatdemo`);
+  const page = await openDemo(t, {}, `${host}/chatdemo`);
   await page.getByRole('button', { name: 'Be Ben on your phone' }).click();
   await until(() => page.locator('#phone img').evaluate((image) => /** @type {HTMLImageElement} */ (image).naturalWidth > 100), 'the picture');
-  await readable(page);
+  await checkAccessibility(page);
   const { key } = await session(page);
   await page.getByRole('button', { name: 'Close' }).click();
 
-  const phone = await look(t, { width: 390 });
+  const phone = await openPage(t, { width: 390 });
   await phone.goto(`${host}/chatdemo/#ben.${key}`);
   await panel(phone, 'ben').getByText('That is the best kind of release').waitFor();
   assert.ok(!phone.url().includes(key) && !await panel(phone, 'ann').isVisible() && !await phone.locator('.who').isVisible());
   await write(phone, 'ben', 'from my phone');
   await panel(page, 'ann').getByText('from my phone').waitFor();
-  await readable(phone);
+  await checkAccessibility(phone);
 
   // At the machine itself the page says what is missing.
-  const near = await visitor(t, { width: 390 });
-  await near.locator('.who').getByRole('button', { name: 'Server' }).click();
-  await near.getByRole('button', { name: 'Be Ben on your phone' }).click();
-  await near.getByText('Set demo.addr').waitFor();
-  assert.equal(await near.getByText('Point its camera').isVisible(), false, 'there is no picture');
-  await near.getByRole('button', { name: 'Close' }).click();
-  await near.getByRole('button', { name: 'Ask the assistant' }).click();
-  await panel(near, 'ann').getByText('What happened to my message?').waitFor();
+  const local = await openDemo(t, { width: 390 });
+  await local.locator('.who').getByRole('button', { name: 'Server' }).click();
+  await local.getByRole('button', { name: 'Be Ben on your phone' }).click();
+  await local.getByText('Set demo.addr').waitFor();
+  assert.equal(await local.getByText('Point its camera').isVisible(), false, 'there is no picture');
+  await local.getByRole('button', { name: 'Close' }).click();
+  await local.getByRole('button', { name: 'Ask the assistant' }).click();
+  await panel(local, 'ann').getByText('What happened to my message?').waitFor();
 });
 
-test('seven tabs of one browser go on, and what is clicked happens', async (t) => {
-  const first = await visitor(t), tabs = [first];
+test('seven tabs of one browser all stay responsive', async (t) => {
+  const first = await openDemo(t), tabs = [first];
   while (tabs.length < 7) {
     const tab = await first.context().newPage();
     await tab.goto(`http://${node.demo}/chatdemo`);
@@ -392,14 +392,14 @@ test('seven tabs of one browser go on, and what is clicked happens', async (t) =
   }
   const last = await instance('worker.push');
   await tabs[6].getByRole('button', { name: 'Kill worker.push' }).click();
-  await replaced(last);
+  await waitForReplacement(last);
   for (const tab of tabs) await tab.locator('.hops li', { hasText: 'worker.push' }).getByText(/^back after/).waitFor();
   await tabs[3].getByRole('button', { name: 'Ask the assistant' }).click();
   await panel(tabs[3], 'ann').getByText(/no word is lost\.$/).waitFor();
 });
 
-test('a kill that does not happen is told, and does not come later', async (t) => {
-  const page = await visitor(t, { expects: /502/ });
+test('a failed kill is reported and not executed later', async (t) => {
+  const page = await openDemo(t, { expectedErrors: /502/ });
   const before = await instance('worker.push');
   node.process.kill('SIGSTOP');
   try {
@@ -412,72 +412,72 @@ test('a kill that does not happen is told, and does not come later', async (t) =
   assert.equal((await instance('worker.push')).pid, before.pid);
 });
 
-test('a part that was stopped is not called back', async (t) => {
-  const page = await visitor(t), channel = page.locator('.hops li', { hasText: 'worker.channel' });
+test('a stopped worker is shown as stopped, not as recovered', async (t) => {
+  const page = await openDemo(t), channel = page.locator('.hops li', { hasText: 'worker.channel' });
   await node.wkctl('stop', 'worker.channel', '--force-alone');
   await channel.getByText(/^stopped/).waitFor();
   await write(page, 'ann', 'anybody there?');
   await channel.getByText('stopped, 1 waiting').waitFor();
-  const next = await look(t, { also: [node.ws], expects: /424/ });
+  const next = await openPage(t, { allowedHosts: [node.ws], expectedErrors: /424/ });
   await next.goto(`http://${node.demo}/chatdemo`);
   await next.getByText('worker.channel is stopped').waitFor();
-  await readable(next);
+  await checkAccessibility(next);
   await node.wkctl('start', 'worker.channel');
   await panel(next, 'ann').getByText('Half an hour ago').waitFor();
   await panel(page, 'ben').getByText('anybody there?').waitFor();
   await channel.getByText(/^back after/).waitFor();
 });
 
-test('a session that is over gives way to a new one', async (t) => {
-  const page = await visitor(t, { expects: /401|Authentication failed/ });
+test('an expired session is replaced by a new one', async (t) => {
+  const page = await openDemo(t, { expectedErrors: /401|Authentication failed/ });
   await page.evaluate(() => {
-    const kept = JSON.parse(sessionStorage.getItem('demo.session'));
-    sessionStorage.setItem('demo.session', JSON.stringify({ ...kept, key: `${kept.session}.old` }));
+    const saved = JSON.parse(sessionStorage.getItem('demo.session'));
+    sessionStorage.setItem('demo.session', JSON.stringify({ ...saved, key: `${saved.session}.old` }));
   });
   await page.reload();
   await panel(page, 'ann').getByText('Half an hour ago').waitFor();
   assert.ok(!(await page.evaluate(() => sessionStorage.getItem('demo.session'))).includes('.old'));
 });
 
-test('the api restarts under the page, which goes on', async (t) => {
-  const page = await visitor(t, { expects: /ERR_|502|503/ });
+test('the demo survives a restart of the api', async (t) => {
+  const page = await openDemo(t, { expectedErrors: /ERR_|502|503/ });
   await node.wkctl('restart', 'api');
   await write(page, 'ann', 'still there?');
   await panel(page, 'ben').getByText('still there?').waitFor();
   await until(async () => (await fetch(`http://${node.demo}/chatdemo/`)).ok, 'the demo is back');
   await page.getByRole('button', { name: 'Ask the assistant' }).click();
   await panel(page, 'ann').locator('.caret').waitFor();
-  assert.equal(await lost(page), '0');
+  assert.equal(await disconnectCount(page), '0');
 });
 
-test('the demo works behind a proxy that ends TLS and forwards one port', async (t) => {
+test('the demo works behind a TLS proxy that forwards one port', async (t) => {
   const [key, cert] = ['key', 'cert'].map((name) => join(node.folder, `${name}.pem`));
   const options = `req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -keyout ${key} -out ${cert} -days 2 -subj /CN=localhost`;
   execFileSync('openssl', options.split(' '), { stdio: 'ignore' });
-  const outer = await forwarded(t, '127.0.0.1', (take) => createTlsServer({ key: readFileSync(key), cert: readFileSync(cert) }, take));
-  const page = await visitor(t, { also: [], trusting: true }, `https://localhost:${outer}/chatdemo/`);
+  const outer = await startProxy(t, '127.0.0.1', (onConnection) => createTlsServer({ key: readFileSync(key), cert: readFileSync(cert) }, onConnection));
+  const page = await openDemo(t, { allowedHosts: [], ignoreTlsErrors: true }, `https://localhost:${outer}/chatdemo/`);
   await write(page, 'ben', 'through one port');
   await panel(page, 'ann').getByText('through one port').waitFor();
 });
 
-test('where the port of the gateway is closed, the demo takes its own', async (t) => {
+test('the demo falls back to its relay if the gateway port is closed', async (t) => {
   // Nothing else of the node listens at this address.
-  const host = '127.0.0.2', port = await forwarded(t, host, createServer);
-  const page = await visitor(t, { also: [node.ws.replace('127.0.0.1', host)], expects: /WebSocket connection/ }, `http://${host}:${port}/chatdemo`);
+  const host = '127.0.0.2', port = await startProxy(t, host, createServer);
+  const page = await openDemo(t, { allowedHosts: [node.ws.replace('127.0.0.1', host)], expectedErrors: /WebSocket connection/ }, `http://${host}:${port}/chatdemo`);
   await write(page, 'ann', 'by the back door');
   await panel(page, 'ben').getByText('by the back door').waitFor();
 });
 
-test('samples of code are aligned left, also in a centred box of the manager', async (t) => {
+test('code samples are left-aligned in a centred box of the manager', async (t) => {
   const page = await visit(t, node, '/web/extensions');
   assert.equal(await page.locator('.empty pre').first().evaluate((sample) => getComputedStyle(sample).textAlign), 'left');
 });
 
-test('everybody can read and use it', async (t) => {
-  for (const eyes of [{ width: 390 }, { width: 390, dark: true, zh: true }, { width: 1024, zh: true }, { width: 1600, dark: true }]) {
-    const page = await visitor(t, eyes);
-    for (const button of await page.locator('.who button:visible').all()) { await button.click(); await readable(page); }
-    await readable(page);
-    if (eyes.width === 1600) await reachableByKeys(page);
+test('the demo is accessible in all layouts', async (t) => {
+  for (const options of [{ width: 390 }, { width: 390, dark: true, zh: true }, { width: 1024, zh: true }, { width: 1600, dark: true }]) {
+    const page = await openDemo(t, options);
+    for (const button of await page.locator('.who button:visible').all()) { await button.click(); await checkAccessibility(page); }
+    await checkAccessibility(page);
+    if (options.width === 1600) await checkKeyboardAccess(page);
   }
 });

@@ -1,9 +1,9 @@
-// Erase a person: one question or one call, what goes, what stays, and a proof for the file.
+// Erasing a user by the dialog or the API: what is deleted, what is retained, and the report.
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { connect } from 'node:net';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, readableEverywhere, until, visit } from './browser.mjs';
+import { Node, closeBrowser, checkAllLayouts, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -16,20 +16,20 @@ async function texts(uid, channel_id, channel_type) {
   return messages.map((message) => JSON.parse(Buffer.from(message.payload, 'base64').toString()).content);
 }
 
-/** The proof, when a person is erased. */
-const erased = (uid) => until(async () => {
-  const proof = await node.call(`/user/erase?uid=${uid}`);
-  return proof.done && proof;
+/** Waits until a user is erased, and returns the report. */
+const waitForErasure = (uid) => until(async () => {
+  const report = await node.call(`/user/erase?uid=${uid}`);
+  return report.done && report;
 }, `${uid} is erased`);
 
 /** Erases a person. The first answer comes after some seconds, also when there is more to do. */
 async function erase(uid) {
   await node.call('/user/erase', { uid });
-  return erased(uid);
+  return waitForErasure(uid);
 }
 
-/** A person with traces everywhere, beside one whose name is nearly the same. */
-async function traces(uid) {
+/** Creates data of every kind for a user, and for another one whose name is nearly the same. */
+async function seedUser(uid) {
   await node.call('/user/token', { uid, device_flag: 1, token: 't', device_level: 0 });
   await node.call('/channel', { channel_id: 'team', channel_type: 2, subscribers: [uid, `${uid}2`, 'bob'] });
   await node.call('/channel', { channel_id: 'other', channel_type: 2 });
@@ -37,11 +37,11 @@ async function traces(uid) {
   await node.call('/user/token', { uid: 'bob', device_flag: 1, token: 't', device_level: 0 });
   await node.call('/channel/blacklist_add', { channel_id: 'bob', channel_type: 1, uids: [`${uid}2`, uid] });
   await node.call('/channel/blacklist_remove', { channel_id: 'bob', channel_type: 1, uids: [`${uid}2`] });
-  for (const [from, to, type] of [[uid, 'team', 2], [`${uid}2`, 'team', 2], ['bob', 'team', 2], ['bob', uid, 1]]) await node.message(from, to, type, `of ${from}`);
+  for (const [from, to, type] of [[uid, 'team', 2], [`${uid}2`, 'team', 2], ['bob', 'team', 2], ['bob', uid, 1]]) await node.sendText(from, to, type, `of ${from}`);
 }
 
-test('a person is erased by a question, and others keep what is theirs', async (t) => {
-  await traces('ann');
+test('erasing a user keeps the data of others', async (t) => {
+  await seedUser('ann');
   const page = await visit(t, node, '/web/users/ann', { script: false });
   await page.getByRole('link', { name: 'Erase…' }).click();
   const dialog = page.getByRole('dialog');
@@ -64,44 +64,44 @@ test('a person is erased by a question, and others keep what is theirs', async (
   await page.goto(`http://${node.manager}/web/users/ann`);
   await page.getByRole('link', { name: 'see the report' }).click();
   await page.getByRole('heading', { name: 'ann is erased' }).waitFor();
-  for (const path of ['/web/users/ann/erased', '/web/users/ann?ask=erase']) await readableEverywhere(t, node, path);
+  for (const path of ['/web/users/ann/erased', '/web/users/ann?ask=erase']) await checkAllLayouts(t, node, path);
 });
 
-test('a killed process erases on where it was', async () => {
-  await traces('eve');
-  const api = async () => JSON.parse(await node.wkctl('status', '-o', 'json')).instances.find((one) => one.name === 'api@0');
+test('an erasure resumes after the api is killed', async () => {
+  await seedUser('eve');
+  const api = async () => JSON.parse(await node.wkctl('status', '-o', 'json')).instances.find((instance) => instance.name === 'api@0');
   const { pid } = await api();
   // Whether this has an answer depends on which of the two is faster.
-  const asked = fetch(`http://${node.api}/user/erase`, { method: 'POST', body: '{"uid":"eve"}' }).catch(() => null);
+  const request = fetch(`http://${node.api}/user/erase`, { method: 'POST', body: '{"uid":"eve"}' }).catch(() => null);
   await until(async () => (await node.call('/user/erase?uid=eve')).asked, 'it has begun');
   process.kill(pid, 'SIGKILL');
-  await asked;
-  const proof = await erased('eve');
-  assert.ok(proof.interrupted || proof.messages === 1, JSON.stringify(proof));
+  await request;
+  const report = await waitForErasure('eve');
+  assert.ok(report.interrupted || report.messages === 1, JSON.stringify(report));
   assert.deepEqual(await texts('bob', 'team', 2), ['of ann2', 'of bob', 'of eve2', 'of bob']);
   // Once more finds nothing else.
-  const again = await erase('eve');
-  assert.deepEqual([again.messages, again.lists], [proof.messages, proof.lists]);
+  const repeated = await erase('eve');
+  assert.deepEqual([repeated.messages, repeated.lists], [report.messages, report.lists]);
 });
 
-test('who writes until the end leaves nothing', async (t) => {
-  await traces('max');
+test('messages sent during an erasure are erased too', async (t) => {
+  await seedUser('max');
   const [host, port] = node.tcp.split(':');
   const socket = connect(Number(port), host);
   t.after(() => socket.destroy());
-  const state = { answers: '', open: true };
-  socket.on('data', (data) => { state.answers += data; });
+  const state = { received: '', open: true };
+  socket.on('data', (data) => { state.received += data; });
   socket.on('error', () => {});
   socket.on('close', () => { state.open = false; });
-  const say = (method, params) => socket.write(JSON.stringify({ method, id: '1', params }));
-  say('connect', { uid: 'max', token: 't', deviceId: 'd', deviceFlag: 1 });
-  await until(() => state.answers.includes('reasonCode'), 'max is there');
+  const send = (method, params) => socket.write(JSON.stringify({ method, id: '1', params }));
+  send('connect', { uid: 'max', token: 't', deviceId: 'd', deviceFlag: 1 });
+  await until(() => state.received.includes('reasonCode'), 'max is there');
   const payload = Buffer.from('{"type":1,"content":"late"}').toString('base64');
-  const writing = setInterval(() => { if (state.open) say('send', { channelId: 'team', channelType: 2, header: {}, payload }); }, 2);
+  const writing = setInterval(() => { if (state.open) send('send', { channelId: 'team', channelType: 2, header: {}, payload }); }, 2);
   t.after(() => clearInterval(writing));
-  await until(() => state.answers.includes('messageSeq'), 'max has written');
-  const proof = await erase('max');
-  assert.ok(proof.messages > 1 && !proof.barred, JSON.stringify(proof));
+  await until(() => state.received.includes('messageSeq'), 'max has written');
+  const report = await erase('max');
+  assert.ok(report.messages > 1 && !report.barred, JSON.stringify(report));
   assert.ok(!state.open);
   assert.ok(!(await texts('bob', 'team', 2)).includes('late'));
   assert.deepEqual((await node.call('/user/bans')).bans, [], 'the name is free again');

@@ -4,17 +4,17 @@ import { createServer } from 'node:http';
 import { after, before, test } from 'node:test';
 import { chmodSync, mkdirSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
-import { HOSTILE, Node, closeBrowser, readable, readableEverywhere, until, visit } from './browser.mjs';
+import { HOSTILE_NAMES, Node, closeBrowser, checkAccessibility, checkAllLayouts, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
 /** A business backend: what it answers can be changed. */
-const backend = { status: 200, seen: [] };
+const backend = { status: 200, requests: [] };
 const server = createServer((request, response) => {
   let body = '';
   request.on('data', (data) => { body += data; });
   request.on('end', () => {
-    backend.seen.push({ url: request.url, body, replay: request.headers['webhook-replay'] });
+    backend.requests.push({ url: request.url, body, replay: request.headers['webhook-replay'] });
     // It never stands this one.
     const refuses = body.includes(Buffer.from('poison').toString('base64').slice(0, 7));
     response.writeHead(refuses ? 400 : backend.status, { 'Content-Length': '0' }).end();
@@ -22,41 +22,41 @@ const server = createServer((request, response) => {
 });
 
 before(async () => {
-  await new Promise((done) => { server.listen(0, '127.0.0.1', () => done(undefined)); });
+  await new Promise((resolve) => { server.listen(0, '127.0.0.1', () => resolve(undefined)); });
   const { port } = /** @type {import('node:net').AddressInfo} */ (server.address());
   node = await Node.start(`webhook:\n  endpoints:\n    - {name: crm, url: "http://127.0.0.1:${port}/hook?token=secret", events: [msg.notify]}`);
   const plugins = join(node.folder, 'plugins');
   mkdirSync(plugins, { recursive: true });
-  writeFileSync(join(plugins, 'broken.wkp'), `#!/bin/sh\necho '${HOSTILE[0]}'\nexit 3\n`);
+  writeFileSync(join(plugins, 'broken.wkp'), `#!/bin/sh\necho '${HOSTILE_NAMES[0]}'\nexit 3\n`);
   chmodSync(join(plugins, 'broken.wkp'), 0o755);
 });
 after(async () => { await closeBrowser(); await node?.stop(); server.close(); });
 
-test('a webhook is tested, refuses, and gets everything when it is back', async (t) => {
+test('a webhook can be tested, and gets its backlog after a failure', async (t) => {
   const page = await visit(t, node, '/web/extensions/webhooks/crm');
   await page.getByRole('button', { name: 'Send a test event' }).click();
   await page.getByText('crm accepted the test event').waitFor();
-  assert.ok(backend.seen.some(({ body }) => body === '[]'), 'an event without content');
+  assert.ok(backend.requests.some(({ body }) => body === '[]'), 'an event without content');
   assert.ok(!(await page.content()).includes('secret'), 'the address is shown without its query');
   backend.status = 502;
-  await node.message('ann', 'ben', 1, 'hello');
+  await node.sendText('ann', 'ben', 1, 'hello');
   await page.getByRole('heading', { name: 'crm has refused all requests' }).waitFor();
   await page.getByText('backend answered 502').first().waitFor();
   await page.goto(`http://${node.manager}/web/extensions`);
   await page.getByRole('heading', { name: 'crm has refused all requests' }).waitFor();
   backend.status = 200;
   await page.getByRole('heading', { name: 'Webhooks and plugins are healthy' }).or(page.getByRole('heading', { name: 'broken.wkp' })).waitFor();
-  await until(() => backend.seen.some(({ body }) => body.includes('"ben"')), 'the message came');
+  await until(() => backend.requests.some(({ body }) => body.includes('"ben"')), 'the message came');
 });
 
-test('what was refused for good is listed without its text and can be removed', async (t) => {
-  for (const name of HOSTILE) await node.call('/channel', { channel_id: name.slice(0, 100), channel_type: 2, subscribers: ['ann'] }).catch(() => {});
+test('dead letters are listed without their text and can be discarded', async (t) => {
+  for (const name of HOSTILE_NAMES) await node.call('/channel', { channel_id: name.slice(0, 100), channel_type: 2, subscribers: ['ann'] }).catch(() => {});
   const payload = Buffer.from('poison').toString('base64');
   await node.call('/message/send', { from_uid: 'ann', channel_id: 'ben', channel_type: 1, payload });
   const page = await visit(t, node, '/web/extensions/webhooks/crm');
   await until(async () => {
     // Others have to be taken meanwhile.
-    await node.message('ann', 'ben', 1, 'good');
+    await node.sendText('ann', 'ben', 1, 'good');
     return page.getByText('Discard…').isVisible();
   }, 'a dead letter');
   assert.ok(!(await page.content()).includes(payload));
@@ -65,17 +65,17 @@ test('what was refused for good is listed without its text and can be removed', 
   await page.getByText('Events discarded: 1.').waitFor();
 });
 
-test('messages are replayed', async (t) => {
+test('messages can be replayed', async (t) => {
   const page = await visit(t, node, '/web/extensions/webhooks/crm?ask=replay', { script: false });
   await page.getByRole('dialog').getByRole('button', { name: 'Replay' }).click();
   await page.getByText('Replaying the messages of the last').waitFor();
-  await until(() => backend.seen.some(({ replay }) => replay), 'a request that is marked');
+  await until(() => backend.requests.some(({ replay }) => replay), 'a request that is marked');
 });
 
-test('a plugin that crashes shows its last lines, and they are text', async (t) => {
+test('a crashing plugin shows its output, escaped', async (t) => {
   const page = await visit(t, node, '/web/extensions/plugins/broken.wkp');
   await page.getByRole('heading', { name: 'broken.wkp is not running' }).waitFor();
-  await page.getByText(HOSTILE[0]).first().waitFor();
+  await page.getByText(HOSTILE_NAMES[0]).first().waitFor();
   assert.notEqual(await page.title(), 'taken');
   const chinese = await visit(t, node, '/web/extensions/plugins/broken.wkp', { zh: true });
   await chinese.getByText('已结束，退出码 3').first().waitFor();
@@ -87,14 +87,14 @@ test('a plugin that crashes shows its last lines, and they are text', async (t) 
   await page.waitForURL(/extensions$/);
 });
 
-test('who may only look sees no button, and cannot act', async (t) => {
+test('a read-only operator sees no buttons or dialogs', async (t) => {
   const page = await visit(t, node, '/web/extensions/webhooks/crm?ask=replay', { as: 'guest' });
   assert.equal(await page.locator('main form, main .btn, dialog').count(), 0);
 });
 
-test('the pages can be read by everybody', async (t) => {
-  await readableEverywhere(t, node, '/web/extensions');
-  await readableEverywhere(t, node, '/web/extensions/webhooks/crm');
+test('the pages are accessible in all layouts', async (t) => {
+  await checkAllLayouts(t, node, '/web/extensions');
+  await checkAllLayouts(t, node, '/web/extensions/webhooks/crm');
   const page = await visit(t, node, '/web/extensions?ask=install', { width: 390 });
-  await readable(page);
+  await checkAccessibility(page);
 });

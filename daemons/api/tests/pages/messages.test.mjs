@@ -1,8 +1,8 @@
-// The page of one message: its way through the node, and how it is found.
+// The page of one message: its trace, and how it is found.
 import assert from 'node:assert/strict';
 import { connect } from 'node:net';
 import { after, before, test } from 'node:test';
-import { HOSTILE, Node, closeBrowser, readable, readableEverywhere, shows, until, visit } from './browser.mjs';
+import { HOSTILE_NAMES, Node, closeBrowser, checkAccessibility, checkAllLayouts, reloadUntilVisible, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -15,49 +15,49 @@ after(async () => { await closeBrowser(); await node?.stop(); });
 /** Sends a message and answers with its id, which is too long for a number of JavaScript. */
 async function send(from_uid, client_msg_no) {
   const body = { from_uid, client_msg_no, channel_id: 'team', channel_type: 2, payload: 'aGk=' };
-  const answer = await fetch(`http://${node.api}/message/send`, { method: 'POST', body: JSON.stringify(body) });
-  const text = await answer.text();
-  assert.ok(answer.ok, text);
+  const response = await fetch(`http://${node.api}/message/send`, { method: 'POST', body: JSON.stringify(body) });
+  const text = await response.text();
+  assert.ok(response.ok, text);
   return /"message_id":(\d+)/.exec(text)[1];
 }
 
-test('a message that was just sent shows its way, step by step', async (t) => {
+test('a recent message shows its trace', async (t) => {
   const page = await visit(t, node, '/web/cluster');
   const id = await send('ann', 'one');
   await page.goto(`http://${node.manager}/web/messages/${id}`);
-  await shows(page, page.getByRole('heading', { name: /^Stored after/ }));
+  await reloadUntilVisible(page, page.getByRole('heading', { name: /^Stored after/ }));
   await until(async () => {
     await page.reload();
-    const way = await page.locator('.way').allTextContents();
-    return ['accepted from a backend', 'on disk', 'receivers: 2'].every((step) => way.some((line) => line.includes(step)));
+    const trace = await page.locator('.way').allTextContents();
+    return ['accepted from a backend', 'on disk', 'receivers: 2'].every((step) => trace.some((line) => line.includes(step)));
   }, 'all steps');
-  await readable(page);
+  await checkAccessibility(page);
   await page.getByRole('link', { name: 'team' }).waitFor();
-  await readableEverywhere(t, node, `/web/messages/${id}`);
+  await checkAllLayouts(t, node, `/web/messages/${id}`);
 });
 
-test('a message that nobody remembers has its place in the log', async (t) => {
+test('a message without a trace shows its position in the log', async (t) => {
   const id = await send('ann', 'two');
   for (const daemon of ['api', 'worker', 'cluster']) await node.wkctl('restart', daemon);
   const page = await visit(t, node, `/web/messages/${id}`);
-  await shows(page, page.getByRole('heading', { name: /^Message \d+ of team is stored$/ }));
+  await reloadUntilVisible(page, page.getByRole('heading', { name: /^Message \d+ of team is stored$/ }));
 });
 
-test('a refused message says who wrote it, where, and why it was refused', async (t) => {
+test('a refused message shows its sender, channel and reason', async (t) => {
   const [host, port] = node.tcp.split(':'), socket = connect(Number(port), host);
   t.after(() => socket.destroy());
-  let heard = '';
-  socket.on('data', (data) => { heard += data; });
-  const ask = (method, id, params) => socket.write(JSON.stringify({ jsonrpc: '2.0', method, id, params }));
-  ask('connect', '1', { uid: 'carla', token: 't', deviceId: 'd', deviceFlag: 1, clientTimestamp: Date.now() });
-  await until(() => heard.includes('"id":"1"'), 'carla is connected');
-  ask('send', '2', { clientMsgNo: 'no', channelId: 'team', channelType: 2, payload: 'aGk=' });
-  const id = await until(() => /"messageId":"?(\d+)/.exec(heard)?.[1], 'the answer');
-  const page = await visit(t, node, `/web/messages/${id}`, { expects: /404/ });
-  await shows(page, page.getByRole('heading', { name: 'Refused: carla is not a member of team' }));
+  let received = '';
+  socket.on('data', (data) => { received += data; });
+  const request = (method, id, params) => socket.write(JSON.stringify({ jsonrpc: '2.0', method, id, params }));
+  request('connect', '1', { uid: 'carla', token: 't', deviceId: 'd', deviceFlag: 1, clientTimestamp: Date.now() });
+  await until(() => received.includes('"id":"1"'), 'carla is connected');
+  request('send', '2', { clientMsgNo: 'no', channelId: 'team', channelType: 2, payload: 'aGk=' });
+  const id = await until(() => /"messageId":"?(\d+)/.exec(received)?.[1], 'the answer');
+  const page = await visit(t, node, `/web/messages/${id}`, { expectedErrors: /404/ });
+  await reloadUntilVisible(page, page.getByRole('heading', { name: 'Refused: carla is not a member of team' }));
   assert.ok(!(await page.locator('main').innerText()).includes('backend'));
   assert.equal(await page.locator('dd').getByRole('link', { name: 'carla' }).getAttribute('href'), '/web/users/carla');
-  await readable(page);
+  await checkAccessibility(page);
 
   // The number that the app gave it leads there, too, and so does the list of what was refused lately.
   await page.goto(`http://${node.manager}/web/messages/no`);
@@ -66,12 +66,12 @@ test('a refused message says who wrote it, where, and why it was refused', async
   await page.getByRole('link', { name: 'refused: carla is not a member of team' }).click();
   await page.getByRole('button', { name: 'Add carla to team' }).click();
   await page.getByText('team: 1 added.').waitFor();
-  heard = '';
-  ask('send', '3', { clientMsgNo: 'yes', channelId: 'team', channelType: 2, payload: 'aGk=' });
-  await until(() => /"reasonCode":1\b/.test(heard), 'carla may write');
+  received = '';
+  request('send', '3', { clientMsgNo: 'yes', channelId: 'team', channelType: 2, payload: 'aGk=' });
+  await until(() => /"reasonCode":1\b/.test(received), 'carla may write');
 });
 
-test('a message says who has it and who has read it, and can be deleted', async (t) => {
+test('a message lists its receivers and readers, and can be deleted', async (t) => {
   const id = await send('ann', 'three');
   const page = await visit(t, node, '/web/messages');
   await page.fill('main [name="from"]', 'ann');
@@ -84,10 +84,10 @@ test('a message says who has it and who has read it, and can be deleted', async 
   await page.getByText('No webhook subscribes to messages').waitFor();
   await node.call('/conversations/clearUnread', { uid: 'ben', channel_id: 'team', channel_type: 2 });
   await ben.getByText('read', { exact: true }).waitFor();
-  await readableEverywhere(t, node, new URL(page.url()).pathname + new URL(page.url()).search);
+  await checkAllLayouts(t, node, new URL(page.url()).pathname + new URL(page.url()).search);
 
   await page.getByRole('link', { name: 'Delete this message…' }).click();
-  await readable(page);
+  await checkAccessibility(page);
   await page.getByRole('button', { name: 'Delete message' }).click();
   await page.getByText('The message of ann was deleted.').waitFor();
   // Its author is one click away.
@@ -95,10 +95,10 @@ test('a message says who has it and who has read it, and can be deleted', async 
   await page.getByRole('heading', { name: 'Mute ann?' }).waitFor();
   await page.goto(`http://${node.manager}/web/ledger?q=${id}`);
   await page.getByRole('row', { name: /deleted message \d+ of ann in team/ }).waitFor();
-  await readableEverywhere(t, node, '/web/messages?from=ann');
+  await checkAllLayouts(t, node, '/web/messages?from=ann');
 });
 
-test('an edit has a mark, and an operator can recall the message', async (t) => {
+test('an edit is marked, and an operator can recall the message', async (t) => {
   const id = await send('ann', 'rude');
   const payload = btoa(JSON.stringify({ type: 1, content: 'harmless' }));
   await node.call('/message/update', { channel_id: 'team', channel_type: 2, message_id: id, expected_version: '0', payload });
@@ -111,41 +111,41 @@ test('an edit has a mark, and an operator can recall the message', async (t) => 
   assert.equal(JSON.parse(atob(messages[0].payload)).revoker, 'moderator');
   await page.goto(`http://${node.manager}/web/channels/2/team`);
   await page.locator('.said .tag', { hasText: 'recalled by moderator' }).waitFor();
-  await readable(page, 'a recalled message');
+  await checkAccessibility(page, 'a recalled message');
 });
 
-test('a search heeds each of its fields, alone too', async (t) => {
+test('each search field filters, also on its own', async (t) => {
   await send('ann', 'four');
-  await node.message('ann', 'ben', 1, 'hello');
+  await node.sendText('ann', 'ben', 1, 'hello');
   // The browser says of a field that it cannot show what is no time.
-  const page = await visit(t, node, '/web/messages', { expects: /does not conform/ });
-  const found = async (fields) => {
+  const page = await visit(t, node, '/web/messages', { expectedErrors: /does not conform/ });
+  const search = async (fields) => {
     await page.goto(`http://${node.manager}/web/messages`);
     for (const [name, value] of Object.entries(fields)) await page.fill(`main [name="${name}"]`, value);
     await page.getByRole('button', { name: 'Find', exact: true }).click();
     await page.waitForURL(/\?/);
-    return new Set(await page.locator('#main .list li .muted').evaluateAll((all) => all.map((one) => one.textContent.match(/ to (\S+)/)[1])));
+    return new Set(await page.locator('#main .list li .muted').evaluateAll((elements) => elements.map((element) => element.textContent.match(/ to (\S+)/)[1])));
   };
-  assert.deepEqual(await found({ channel: 'team' }), new Set(['team']));
+  assert.deepEqual(await search({ channel: 'team' }), new Set(['team']));
   for (const fields of [{ channel: 'ben ann' }, { from: 'ann', channel: 'ben' }]) {
-    const chat = [...await found(fields)];
+    const chat = [...await search(fields)];
     assert.ok(chat.length === 1 && /^(ann@ben|ben@ann)$/.test(chat[0]), `${JSON.stringify(fields)}: ${chat}`);
   }
-  assert.deepEqual(await found({ channel: 'nowhere' }), new Set());
+  assert.deepEqual(await search({ channel: 'nowhere' }), new Set());
   await page.getByRole('heading', { name: 'No matching messages' }).waitFor();
   await page.goto(`http://${node.manager}/web/messages?until=yesterday`);
   await page.getByRole('heading', { name: '“yesterday” is not a valid date and time' }).waitFor();
 });
 
-test('names of any kind find their message, and stay text', async (t) => {
-  const page = await visit(t, node, '/web/cluster', { expects: /404/ });
-  for (const name of HOSTILE) {
+test('messages with hostile names are found and escaped', async (t) => {
+  const page = await visit(t, node, '/web/cluster', { expectedErrors: /404/ });
+  for (const name of HOSTILE_NAMES) {
     await send(name, name);
     await page.goto(`http://${node.manager}/web/messages/${encodeURIComponent(name)}`);
     await page.locator('dd code', { hasText: name }).waitFor();
     assert.equal(await page.title(), 'Message · WuKongIM');
-    await readable(page, name);
+    await checkAccessibility(page, name);
   }
   await page.goto(`http://${node.manager}/web/messages/12345`);
-  await shows(page, page.getByRole('heading', { name: 'There is no message 12345' }));
+  await reloadUntilVisible(page, page.getByRole('heading', { name: 'There is no message 12345' }));
 });

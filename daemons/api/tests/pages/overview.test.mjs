@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { connect } from 'node:net';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, readable, shows, until, visit } from './browser.mjs';
+import { Node, closeBrowser, checkAccessibility, reloadUntilVisible, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -10,27 +10,27 @@ before(async () => { node = await Node.start(); });
 after(async () => { await closeBrowser(); await node?.stop(); });
 
 /** Lines that have values. */
-const drawn = '.spark path.area[d^="M"]';
+const DRAWN_CHART = '.spark path.area[d^="M"]';
 
-test('a node that nobody has used says what to do first', async (t) => {
+test('an unused node shows the first steps', async (t) => {
   const page = await visit(t, node, '/web/');
   await page.getByRole('heading', { name: 'No client has connected yet' }).waitFor();
   const demo = await page.getByRole('link', { name: 'Open the chat demo' }).getAttribute('href');
   assert.ok((await fetch(demo)).ok, demo);
-  await readable(page, 'the first start');
+  await checkAccessibility(page, 'the first start');
   // The first message turns it into the usual page, by itself.
-  await node.message('ann', 'ben', 1, 'hello');
+  await node.sendText('ann', 'ben', 1, 'hello');
   await page.getByRole('heading', { name: 'All clients are served: all 7 processes are ready' }).waitFor();
   await page.getByText('Clients connected').waitFor();
-  await readable(page, 'the usual page');
+  await checkAccessibility(page, 'the usual page');
 });
 
-test('a killed worker is a gap in its bar and a line below', async (t) => {
+test('a killed worker appears as a gap in its bar and as an event', async (t) => {
   const page = await visit(t, node, '/web/');
   const gaps = page.locator('svg .cut');
   const before = await gaps.count();
   const { instances } = JSON.parse(await node.wkctl('status', '-o', 'json'));
-  process.kill(instances.find((one) => one.name === 'worker.channel@0').pid, 'SIGKILL');
+  process.kill(instances.find((instance) => instance.name === 'worker.channel@0').pid, 'SIGKILL');
   await page.getByText(/was killed by signal 9 and was ready again after [\d.]+ s/).first().waitFor();
   await until(async () => await gaps.count() > before, 'one more gap');
   await page.getByRole('heading', { name: 'All clients are served' }).waitFor();
@@ -38,8 +38,8 @@ test('a killed worker is a gap in its bar and a line below', async (t) => {
   await page.getByRole('heading', { name: 'The last 7 days' }).waitFor();
 });
 
-test('a curve says its value where the reader points at it', async (t) => {
-  await node.message('ann', 'ben', 1, 'hello');
+test('a chart shows the value under the pointer', async (t) => {
+  await node.sendText('ann', 'ben', 1, 'hello');
   const page = await visit(t, node, '/web/');
   await page.locator('svg[data-values] path.stroke[d^="M"]').first().waitFor({ state: 'attached' });
   const plot = page.locator('.lanes > svg.plot'), tip = page.locator('.tip');
@@ -56,13 +56,13 @@ test('a curve says its value where the reader points at it', async (t) => {
   await tip.waitFor({ state: 'hidden' });
 });
 
-test('who is hurt is said in a sentence, with a way to the cause', async (t) => {
+test('the heading names the impact and links to the cause', async (t) => {
   const page = await visit(t, node, '/web/');
   await node.wkctl('stop', 'worker.push', '--force-alone');
   await page.getByRole('heading', { name: 'Delivery is slow: worker.push@0 was stopped' }).waitFor();
   const cause = page.locator('.head').getByRole('link', { name: 'See why' });
   assert.equal(await cause.getAttribute('href'), '/web/processes/worker.push%400');
-  await readable(page, 'trouble');
+  await checkAccessibility(page, 'trouble');
   // The processes say the same, and have chosen the cause.
   await page.goto(`http://${node.manager}/web/processes`);
   await page.getByRole('heading', { name: 'Delivery is slow: worker.push@0 was stopped' }).waitFor();
@@ -74,7 +74,7 @@ test('who is hurt is said in a sentence, with a way to the cause', async (t) => 
   await page.getByRole('heading', { name: 'All clients are served' }).waitFor();
 });
 
-test('clients that a gateway has cut off are counted before anything is said of them', async (t) => {
+test('the heading claims no zero impact while dropped clients are being counted', async (t) => {
   const page = await visit(t, node, '/web/');
   const [host, port] = node.tcp.split(':');
   for (const uid of ['ann', 'ben', 'carla']) {
@@ -82,32 +82,32 @@ test('clients that a gateway has cut off are counted before anything is said of 
     t.after(() => socket.destroy());
     socket.on('error', () => {});
     socket.write(JSON.stringify({ jsonrpc: '2.0', method: 'connect', id: '1', params: { uid, token: 't', deviceId: 'd', deviceFlag: 1, clientTimestamp: Date.now() } }));
-    await new Promise((done) => { socket.once('data', done); });
+    await new Promise((resolve) => { socket.once('data', resolve); });
   }
   await page.locator('.lane-names .figure').first().getByText('3', { exact: true }).waitFor();
   // Another process: another program alone would go on with them.
   await node.wkctl('restart', 'gateway', '--fast');
-  const told = [];
+  const texts = [];
   await until(async () => {
     await page.reload();
-    told.push(await page.locator('.head').innerText(), await page.locator('.lane-names .big').innerText());
-    return told.at(-2).includes('This node closed 3 connections');
+    texts.push(await page.locator('.head').innerText(), await page.locator('.lane-names .big').innerText());
+    return texts.at(-2).includes('This node closed 3 connections');
   }, 'the number of those that were cut off');
-  const wrong = told.filter((text) => /no client noticed|No restarts|\b0 dropped/.test(text));
+  const wrong = texts.filter((text) => /no client noticed|No restarts|\b0 dropped/.test(text));
   assert.deepEqual(wrong, []);
-  assert.match(told[0], /measuring the impact on clients/);
+  assert.match(texts[0], /measuring the impact on clients/);
 });
 
-test('the next api knows the past, and an open page goes on', async (t) => {
-  await node.message('ann', 'ben', 1, 'hello again');
-  const page = await visit(t, node, '/web/', { expects: /Failed to load/ });
-  await page.locator(drawn).first().waitFor({ state: 'attached' });
+test('history survives a restart of the api, and an open page reconnects', async (t) => {
+  await node.sendText('ann', 'ben', 1, 'hello again');
+  const page = await visit(t, node, '/web/', { expectedErrors: /Failed to load/ });
+  await page.locator(DRAWN_CHART).first().waitFor({ state: 'attached' });
   await node.wkctl('stop', 'api', '--force-alone');
   await page.getByText('Connection to the server lost').waitFor();
   await node.wkctl('start', 'api');
   await page.getByText('Connection to the server lost').waitFor({ state: 'hidden' });
   await until(async () => {
     await page.reload();
-    return page.locator(drawn).count();
+    return page.locator(DRAWN_CHART).count();
   }, 'the past');
 });

@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { appendFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, counts, readableEverywhere, shows, until, visit } from './browser.mjs';
+import { Node, closeBrowser, waitForCount, checkAllLayouts, reloadUntilVisible, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -11,24 +11,24 @@ before(async () => { node = await Node.start('\ndemo:\n  kill: true'); });
 after(async () => { await closeBrowser(); await node?.stop(); });
 
 const status = async () => JSON.parse(await node.wkctl('status', '-o', 'json'));
-const instance = async (name) => (await status()).instances.find((one) => one.name === name);
+const instance = async (name) => (await status()).instances.find((entry) => entry.name === name);
 const row = (page, name) => page.getByRole('row').filter({ has: page.getByRole('link', { name, exact: true }) });
 
-test('the table agrees with wkctl, and a row opens', async (t) => {
+test('the table matches wkctl status, and a row opens the details', async (t) => {
   const page = await visit(t, node, '/web/processes');
   const { instances } = await status();
   await page.getByRole('heading', { name: `${instances.length} of ${instances.length} processes are ready` }).waitFor();
   await until(async () => {
-    const rows = await Promise.all((await status()).instances.map(async (one) => (await row(page, one.name).innerText()).includes(one.state)));
+    const rows = await Promise.all((await status()).instances.map(async (entry) => (await row(page, entry.name).innerText()).includes(entry.state)));
     return rows.every(Boolean);
   }, 'each row has the state of its process');
   await row(page, 'worker.push@0').click();
   await page.getByRole('heading', { name: 'worker.push@0' }).waitFor();
   assert.equal(decodeURIComponent(new URL(page.url()).pathname), '/web/processes/worker.push@0');
-  await readableEverywhere(t, node, '/web/processes/worker.push@0');
+  await checkAllLayouts(t, node, '/web/processes/worker.push@0');
 });
 
-test('a process is restarted, held and released, and the log names who did it', async (t) => {
+test('a process can be restarted, held and released, and events name the operator', async (t) => {
   const page = await visit(t, node, '/web/processes/worker.user@0');
   const { generation } = await instance('worker.user@0');
   await page.getByRole('link', { name: 'Restart…' }).click();
@@ -48,7 +48,7 @@ test('a process is restarted, held and released, and the log names who did it', 
   assert.match(await node.wkctl('events'), /restart worker\.user@0 +\[ann, uid/);
 });
 
-test('a worker that is killed comes back, and the page shows it by itself', async (t) => {
+test('a killed worker restarts, and the page updates', async (t) => {
   const page = await visit(t, node, '/web/processes/worker.push@0');
   const restarts = async () => Number(await row(page, 'worker.push@0').locator('td').nth(4).innerText());
   const before = await restarts();
@@ -61,8 +61,8 @@ test('a worker that is killed comes back, and the page shows it by itself', asyn
   assert.equal(await page.getByRole('link', { name: 'Kill…' }).count(), 0, 'only workers can be killed');
 });
 
-test('the api is restarted under the open page, which goes on', async (t) => {
-  const page = await visit(t, node, '/web/processes/api@0', { expects: /Failed to load resource/ });
+test('an open page survives a restart of the api', async (t) => {
+  const page = await visit(t, node, '/web/processes/api@0', { expectedErrors: /Failed to load resource/ });
   const { generation } = await instance('api@0');
   await page.getByRole('link', { name: 'Restart…' }).click();
   await page.getByRole('button', { name: 'Restart', exact: true }).click();
@@ -75,18 +75,18 @@ test('the api is restarted under the open page, which goes on', async (t) => {
   await page.locator('.when-lost').waitFor({ state: 'hidden' });
 });
 
-test('workers are scaled without a script', async (t) => {
+test('workers can be scaled without JavaScript', async (t) => {
   const page = await visit(t, node, '/web/processes', { script: false });
   await page.getByRole('link', { name: 'Scale workers…' }).click();
   await page.getByLabel('worker.channel').fill('2');
   await page.getByRole('button', { name: 'Scale', exact: true }).click();
   await until(async () => (await instance('worker.channel@1'))?.state === 'ready', 'a second worker');
-  await shows(page, row(page, 'worker.channel@1'));
+  await reloadUntilVisible(page, row(page, 'worker.channel@1'));
 });
 
-test('a changed configuration is read, and what is old is replaced while clients stay', async (t) => {
+test('reload and upgrade replace outdated processes without disconnecting clients', async (t) => {
   appendFileSync(join(node.folder, 'wukongim.yaml'), '\njwt:\n  expire: 24h\n');
-  const page = await visit(t, node, '/web/processes/supervisor', { expects: /Failed to load resource/ });
+  const page = await visit(t, node, '/web/processes/supervisor', { expectedErrors: /Failed to load resource/ });
   await page.getByRole('link', { name: 'Reload configuration…' }).click();
   await page.getByText('jwt.expire').waitFor();
   await page.getByRole('button', { name: 'Reload', exact: true }).click();
@@ -97,31 +97,31 @@ test('a changed configuration is read, and what is old is replaced while clients
   await page.locator('dialog').getByText('api@0').waitFor();
   await page.getByRole('button', { name: 'Upgrade', exact: true }).click();
   await page.getByText('clients disconnected').waitFor();
-  await shows(page, page.getByText(/Done: \d+ replaced/));
+  await reloadUntilVisible(page, page.getByText(/Done: \d+ replaced/));
   assert.equal(await page.locator('.roll .figure').innerText(), '0');
-  await counts(page.getByRole('link', { name: 'Upgrade…' }), 0);
+  await waitForCount(page.getByRole('link', { name: 'Upgrade…' }), 0);
 });
 
-test('the log has an address of its own', async (t) => {
+test('the log has its own URL', async (t) => {
   const page = await visit(t, node, '/web/processes/gateway@0?log=1');
   await page.getByRole('heading', { name: 'Log of gateway@0' }).waitFor();
   await page.locator('.log', { hasText: 'ready' }).waitFor();
 });
 
-test('who only looks sees no button', async (t) => {
+test('a read-only operator sees no buttons', async (t) => {
   const page = await visit(t, node, '/web/processes/worker.push@0?ask=kill', { as: 'guest' });
   for (const name of ['Restart…', 'Kill…', 'Scale workers…']) assert.equal(await page.getByRole('link', { name }).count(), 0, name);
   assert.equal(await page.locator('dialog').count(), 0);
   await page.getByRole('link', { name: 'Log', exact: true }).waitFor();
 });
 
-test('a new password of admin ends the sessions of the old one', async (t) => {
+test('a new admin password ends existing sessions', async (t) => {
   const { password } = JSON.parse(await node.wkctl('manager', 'password', '-o', 'json'));
-  const page = await visit(t, node, '/web/processes', { as: 'guest', expects: /401/ });
+  const page = await visit(t, node, '/web/processes', { as: 'guest', expectedErrors: /401/ });
   await page.getByRole('button', { name: 'Sign out' }).click();
-  const signIn = async (given) => {
+  const signIn = async (value) => {
     await page.fill('[name="name"]', 'admin');
-    await page.fill('[name="password"]', given);
+    await page.fill('[name="password"]', value);
     await page.keyboard.press('Enter');
   };
   await signIn(password);

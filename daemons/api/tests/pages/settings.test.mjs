@@ -1,10 +1,10 @@
-// What holds, where it comes from, and what an operator does with it.
+// The Settings page: active values and their sources, reload, log level and support bundle.
 import assert from 'node:assert/strict';
 import { execFileSync } from 'node:child_process';
 import { appendFileSync, readFileSync, writeFileSync } from 'node:fs';
 import { after, before, test } from 'node:test';
 import { join } from 'node:path';
-import { Node, closeBrowser, readable, readableEverywhere, shows, until, visit } from './browser.mjs';
+import { Node, closeBrowser, checkAccessibility, checkAllLayouts, reloadUntilVisible, until, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -13,9 +13,9 @@ after(async () => { await closeBrowser(); await node?.stop(); });
 
 const row = (page, key) => page.getByRole('row').filter({ hasText: key });
 
-test('each value says where it comes from, and secrets are not shown', async (t) => {
+test('each value shows its source, and secrets are hidden', async (t) => {
   const page = await visit(t, node, '/web/settings');
-  await shows(page, page.getByRole('heading', { name: 'All settings are applied' }));
+  await reloadUntilVisible(page, page.getByRole('heading', { name: 'All settings are applied' }));
   assert.match(await row(page, 'connIdleTime').innerText(), /2m\s+3m\s+wukongim\.yaml:\d+/);
   assert.match(await row(page, 'tag.expire').innerText(), /7m.*environment WK_TAG_EXPIRE/s);
   assert.match(await row(page, 'jwt.secret').innerText(), /\*\*\*/);
@@ -26,24 +26,24 @@ test('each value says where it comes from, and secrets are not shown', async (t)
   assert.match(await row(page, 'retention').first().innerText(), /default/);
 });
 
-test('a change of the file is shown, explained and read', async (t) => {
+test('a changed file is detected, previewed and reloaded', async (t) => {
   const file = join(node.folder, 'wukongim.yaml');
   const before = readFileSync(file, 'utf8');
   appendFileSync(file, 'disableCMDMessageSync: true\n');
   const page = await visit(t, node, '/web/settings', { script: false });
-  await shows(page, page.getByRole('heading', { name: 'The file has changes that are not applied yet' }));
+  await reloadUntilVisible(page, page.getByRole('heading', { name: 'The file has changes that are not applied yet' }));
   await page.getByText('Reload…').click();
   await page.getByRole('dialog').getByText('disableCMDMessageSync').waitFor();
   await page.getByRole('dialog').getByRole('button', { name: 'Reload', exact: true }).click();
-  await shows(page, page.getByRole('heading', { name: 'Old settings are still in use by' }));
+  await reloadUntilVisible(page, page.getByRole('heading', { name: 'Old settings are still in use by' }));
   writeFileSync(file, `${before}connIdleTime: never\n`.replace('connIdleTime: 2m\n', ''));
-  await shows(page, page.getByRole('heading', { name: 'The configuration was refused' }));
+  await reloadUntilVisible(page, page.getByRole('heading', { name: 'The configuration was refused' }));
   await page.getByText(/connIdleTime = "never" is refused: expected .* \(wukongim\.yaml:\d+\)/).waitFor();
-  await readable(await visit(t, node, '/web/settings'));
+  await checkAccessibility(await visit(t, node, '/web/settings'));
   writeFileSync(file, before);
 });
 
-test('a process logs more for a while', async (t) => {
+test('the log level of a process can be raised temporarily', async (t) => {
   const page = await visit(t, node, '/web/settings?ask=log');
   await page.selectOption('[name="name"]', 'api@0');
   await page.selectOption('[name="level"]', 'trace');
@@ -52,36 +52,36 @@ test('a process logs more for a while', async (t) => {
   await until(async () => (await node.wkctl('logs', '--lines', '100000', 'api')).includes('log filter changed'), 'a line about it');
 });
 
-test('the support bundle has everything but names, texts and secrets', async (t) => {
-  await node.message('somebody', 'another', 1, 'a private text');
+test('the support bundle is complete but has no names, texts or secrets', async (t) => {
+  await node.sendText('somebody', 'another', 1, 'a private text');
   const page = await visit(t, node, '/web/settings');
   const bundle = async () => {
     const download = page.waitForEvent('download');
     await page.getByRole('link', { name: 'Download' }).click();
     const path = await (await download).path();
-    const all = execFileSync('tar', ['-xzOf', path], { maxBuffer: 64 << 20 }).toString();
+    const contents = execFileSync('tar', ['-xzOf', path], { maxBuffer: 64 << 20 }).toString();
     // What does not answer in time is named instead.
-    assert.ok(!all.includes('not known:'), all.match(/not known:.*/)?.[0]);
-    return { path, all };
+    assert.ok(!contents.includes('not known:'), contents.match(/not known:.*/)?.[0]);
+    return { path, all: contents };
   };
-  const { path, all } = await until(bundle, 'everything answers');
+  const { path, all: contents } = await until(bundle, 'everything answers');
   const names = execFileSync('tar', ['-tzf', path]).toString().trim().split('\n');
   assert.deepEqual(names, ['versions', 'status', 'settings', 'metrics', 'events', 'logs'].map((name) => `wukongim/${name}.txt`));
-  for (const part of ['connIdleTime: 2m', 'wk_api_requests_total', 'api@0']) assert.ok(all.includes(part), part);
+  for (const part of ['connIdleTime: 2m', 'wk_api_requests_total', 'api@0']) assert.ok(contents.includes(part), part);
   for (const secret of ['s3cret', 'a private text', Buffer.from('a private text').toString('base64').slice(0, 12), 'somebody']) {
-    assert.ok(!all.includes(secret), `${secret}: ${all.split('\n').find((line) => line.includes(secret))}`);
+    assert.ok(!contents.includes(secret), `${secret}: ${contents.split('\n').find((line) => line.includes(secret))}`);
   }
 });
 
-test('who may only look sees settings and no button', async (t) => {
+test('a read-only operator sees settings but no buttons', async (t) => {
   const page = await visit(t, node, '/web/settings?ask=read', { as: 'guest' });
   await row(page, 'connIdleTime').waitFor();
   assert.equal(await page.locator('main .btn:not([type]):not(form[role="search"] .btn), dialog').count(), 0);
-  const answer = await page.request.get(`http://${node.manager}/web/settings/bundle`);
-  assert.equal(answer.status(), 404);
+  const response = await page.request.get(`http://${node.manager}/web/settings/bundle`);
+  assert.equal(response.status(), 404);
 });
 
-test('the page can be read by everybody', async (t) => {
-  await readableEverywhere(t, node, '/web/settings');
-  await readableEverywhere(t, node, '/web/settings?all=1');
+test('the page is accessible in all layouts', async (t) => {
+  await checkAllLayouts(t, node, '/web/settings');
+  await checkAllLayouts(t, node, '/web/settings?all=1');
 });

@@ -37,7 +37,7 @@ pub use asset;
 const ASSETS: &[Asset] = &[
     asset!("style.css", "text/css; charset=utf-8"),
     asset!("live.js", "text/javascript; charset=utf-8"),
-    asset!("values.js", "text/javascript; charset=utf-8"),
+    asset!("chart-tooltip.js", "text/javascript; charset=utf-8"),
     asset!("icon.svg", "image/svg+xml"),
 ];
 

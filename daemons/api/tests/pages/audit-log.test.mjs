@@ -1,8 +1,8 @@
-// Who did what: everything that operators and backends changed, also before the last restart.
+// The audit log: everything that operators and backends changed, also before the last restart.
 import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, readable, readableEverywhere, visit } from './browser.mjs';
+import { Node, closeBrowser, checkAccessibility, checkAllLayouts, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
@@ -11,9 +11,9 @@ after(async () => { await closeBrowser(); await node?.stop(); });
 
 const row = (page, text) => page.getByRole('row').filter({ hasText: text });
 
-test('changes of operators and backends are found and saved, also after a restart', async (t) => {
+test('changes of operators and backends survive a restart, and can be searched and exported', async (t) => {
   // The page stays open while the api restarts.
-  const page = await visit(t, node, '/web/users/eve?ask=ban', { expects: /Failed to load resource/ });
+  const page = await visit(t, node, '/web/users/eve?ask=ban', { expectedErrors: /Failed to load resource/ });
   await page.getByRole('dialog').getByRole('button', { name: 'Ban', exact: true }).click();
   await page.getByText('eve is banned.').waitFor();
   await node.call('/channel/blacklist_add', { channel_id: 'g1', channel_type: 2, uids: ['=cmd'] });
@@ -23,7 +23,7 @@ test('changes of operators and backends are found and saved, also after a restar
   assert.match(await row(page, 'deny list of').innerText(), /backend.*added =cmd to the deny list of g1/s);
   assert.match(await row(page, 'restarted api').first().innerText(), /wkctl/);
   await row(page, 'signed in from').first().waitFor();
-  await readable(page);
+  await checkAccessibility(page);
   await page.fill('main [name="q"]', 'EVE');
   await page.keyboard.press('Enter');
   await page.waitForURL(/q=EVE/);
@@ -33,5 +33,5 @@ test('changes of operators and backends are found and saved, also after a restar
   assert.match(saved, /^\ufefftime,who,what,result\r\n.*"ann","banned eve/s);
   await row(page, 'banned eve').getByRole('link', { name: 'eve' }).click();
   await page.waitForURL(/users\/eve$/);
-  await readableEverywhere(t, node, '/web/ledger');
+  await checkAllLayouts(t, node, '/web/ledger');
 });

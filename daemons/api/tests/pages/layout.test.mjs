@@ -2,17 +2,17 @@
 import assert from 'node:assert/strict';
 import { createServer } from 'node:http';
 import { after, before, test } from 'node:test';
-import { Node, closeBrowser, counts, look, readable, readableEverywhere, reachableByKeys, visit } from './browser.mjs';
+import { Node, closeBrowser, waitForCount, openPage, checkAccessibility, checkAllLayouts, checkKeyboardAccess, visit } from './browser.mjs';
 
 /** @type {Node} */
 let node;
 before(async () => { node = await Node.start(); });
 after(async () => { await closeBrowser(); await node?.stop(); });
 
-test('who signs in lands where he wanted to go, and stays signed in', async (t) => {
-  const page = await look(t, { expects: /Failed to load resource/ });
+test('sign-in returns to the requested page, and the session survives a restart', async (t) => {
+  const page = await openPage(t, { expectedErrors: /Failed to load resource/ });
   await page.goto(`http://${node.manager}/`);
-  await readable(page, 'the page to sign in');
+  await checkAccessibility(page, 'the page to sign in');
   await page.goto(`http://${node.manager}/web/processes`);
   await page.fill('[name="name"]', 'ann');
   await page.fill('[name="password"]', 'wrong');
@@ -30,8 +30,8 @@ test('who signs in lands where he wanted to go, and stays signed in', async (t) 
   await page.waitForSelector('[name="password"]');
 });
 
-test('what was written outlives the session', async (t) => {
-  const page = await visit(t, node, '/web/users/ben?ask=send', { expects: /401/ });
+test('form input survives the end of the session', async (t) => {
+  const page = await visit(t, node, '/web/users/ben?ask=send', { expectedErrors: /401/ });
   await page.getByLabel('Text').fill('a long letter');
   const other = await page.context().newPage();
   await other.goto(`http://${node.manager}/web/`);
@@ -40,27 +40,27 @@ test('what was written outlives the session', async (t) => {
   await page.getByText('You are signed out').waitFor();
   await page.getByRole('button', { name: 'Send', exact: true }).click();
   assert.equal(await page.getByLabel('Text').inputValue(), 'a long letter');
-  const [again] = await Promise.all([page.context().waitForEvent('page'), page.getByRole('link', { name: 'Sign in' }).click()]);
-  await again.fill('[name="name"]', 'ann');
-  await again.fill('[name="password"]', 'pwd');
-  await again.keyboard.press('Enter');
-  await again.waitForSelector('#main');
+  const [loginTab] = await Promise.all([page.context().waitForEvent('page'), page.getByRole('link', { name: 'Sign in' }).click()]);
+  await loginTab.fill('[name="name"]', 'ann');
+  await loginTab.fill('[name="password"]', 'pwd');
+  await loginTab.keyboard.press('Enter');
+  await loginTab.waitForSelector('#main');
   await page.getByRole('button', { name: 'Send', exact: true }).click();
   await page.getByText('The message to ben was sent.').waitFor();
 });
 
-test('two nodes on one host name have sessions of their own, and a link from elsewhere finds them', async (t) => {
+test('two nodes on one host have separate sessions, which cross-site links keep', async (t) => {
   const second = await Node.start();
   t.after(() => second.stop());
-  const page = await visit(t, node, '/web/', { also: [second.manager] });
+  const page = await visit(t, node, '/web/', { allowedHosts: [second.manager] });
   await page.goto(`http://${second.manager}/web/`);
   await page.fill('[name="name"]', 'guest');
   await page.fill('[name="password"]', 'guest');
   await page.keyboard.press('Enter');
   await page.getByText('signed in as guest').waitFor();
   // The page with the link is one of another site.
-  const site = createServer((_, answer) => answer.setHeader('Content-Type', 'text/html').end(`<a href="http://${node.manager}/web/users">look</a>`));
-  await new Promise((done) => { site.listen(0, '127.0.0.1', () => done(undefined)); });
+  const site = createServer((_, response) => response.setHeader('Content-Type', 'text/html').end(`<a href="http://${node.manager}/web/users">look</a>`));
+  await new Promise((resolve) => { site.listen(0, '127.0.0.1', () => resolve(undefined)); });
   // A test that fails leaves it open.
   site.unref();
   t.after(() => site.close());
@@ -74,7 +74,7 @@ test('two nodes on one host name have sessions of their own, and a link from els
   await page.close();
 });
 
-test('a reader chooses language and colours, and they stay', async (t) => {
+test('the chosen language and theme persist', async (t) => {
   const page = await visit(t, node, '/web/settings');
   await page.getByRole('link', { name: '中文' }).click();
   await page.getByRole('link', { name: '设置' }).first().waitFor();
@@ -85,7 +85,7 @@ test('a reader chooses language and colours, and they stay', async (t) => {
   await chosen.waitFor();
 });
 
-test('times are those of the clock of the reader, also in sentences', async (t) => {
+test('times use the time zone of the browser, also inside sentences', async (t) => {
   await node.call('/user/ban', { uid: 'eve', seconds: 3600 });
   const page = await visit(t, node, '/web/users/eve', { locale: 'en-GB', timezoneId: 'Asia/Shanghai' });
   for (const path of ['/web/users/eve', '/web/users?view=barred', '/web/processes/api@0', '/web/ledger']) {
@@ -100,13 +100,13 @@ test('times are those of the clock of the reader, also in sentences', async (t) 
   }
 });
 
-test('every page can be read by everybody and reached by keys', async (t) => {
+test('every page is accessible and usable by keyboard', async (t) => {
   const first = await visit(t, node, '/web/');
-  await counts(first.locator('nav > a'), 9);
+  await waitForCount(first.locator('nav > a'), 9);
   const paths = await first.locator('nav > a').evaluateAll((links) => links.map((link) => new URL(link.href).pathname));
   for (const path of paths) {
     await first.goto(`http://${node.manager}${path}`);
-    await reachableByKeys(first);
-    await readableEverywhere(t, node, path);
+    await checkKeyboardAccess(first);
+    await checkAllLayouts(t, node, path);
   }
 });

@@ -11,10 +11,10 @@ function curveAt(plot, y) {
 function valueAt(plot, x, y) {
   const box = plot.getBoundingClientRect(), curve = curveAt(plot, y - box.top);
   if (!curve) return '';
-  const values = curve.dataset.values.split('|'), last = Math.max(values.length - 1, 1), at = Math.round((x - box.left) / box.width * last);
+  const values = curve.dataset.values.split('|'), last = Math.max(values.length - 1, 1), index = Math.round((x - box.left) / box.width * last);
   const from = Number(plot.dataset.from), to = Number(plot.dataset.to), clock = /** @type {const} */ ({ hour: '2-digit', minute: '2-digit' });
-  const time = new Date(from + (to - from) * at / last).toLocaleString(document.documentElement.lang, to - from > 86_400_000 ? { weekday: 'short', ...clock } : clock);
-  return values[at] ? `${curve.dataset.name}: ${values[at]} · ${time}` : '';
+  const time = new Date(from + (to - from) * index / last).toLocaleString(document.documentElement.lang, to - from > 86_400_000 ? { weekday: 'short', ...clock } : clock);
+  return values[index] ? `${curve.dataset.name}: ${values[index]} · ${time}` : '';
 }
 
 addEventListener('DOMContentLoaded', () => {

@@ -7,52 +7,52 @@
 import { readFileSync, readdirSync } from 'node:fs';
 import { connect } from 'node:net';
 import { performance } from 'node:perf_hooks';
-import { setTimeout as pause } from 'node:timers/promises';
+import { setTimeout as sleep } from 'node:timers/promises';
 import { Node, closeBrowser, visit } from './browser.mjs';
 
-const MANY = Number(process.env.WK_PAGES_MANY ?? 100_000);
-const FEW = 100;
+const LARGE_COUNT = Number(process.env.WK_PAGES_MANY ?? 100_000);
+const SMALL_COUNT = 100;
 /** Times that each is asked for; before that once, which does not count. */
-const TIMES = 5;
+const REPEATS = 5;
 /** How long a page stays open whose CPU is measured. Unit: s. */
-const OPEN = 30;
+const CPU_SAMPLE_S = 30;
 
 const uid = (n) => `user${String(n).padStart(6, '0')}`;
 
 /** Does `work` with the numbers below `count`, so many at a time. */
-async function each(count, work, atOnce = 16) {
+async function runConcurrently(count, work, concurrency = 16) {
   let next = 0;
-  await Promise.all(Array.from({ length: atOnce }, async () => { while (next < count) await work(next++); }));
+  await Promise.all(Array.from({ length: concurrency }, async () => { while (next < count) await work(next++); }));
 }
 
 /** Users with tokens, half as many groups, as many pairs, bans, mutes and deny lists, some large groups, clients who stay connected. */
-async function fill(node, many) {
-  const part = (of, most = Infinity) => Math.max(1, Math.min(most, Math.floor(many / of)));
-  await each(many, (n) => node.call('/user/token', { uid: uid(n), device_flag: 1, token: 't', device_level: 1 }));
+async function seed(node, size) {
+  const fraction = (divisor, max = Infinity) => Math.max(1, Math.min(max, Math.floor(size / divisor)));
+  await runConcurrently(size, (n) => node.call('/user/token', { uid: uid(n), device_flag: 1, token: 't', device_level: 1 }));
   const users = (count) => Array.from({ length: count }, (_, n) => uid(n));
-  for (const group of ['large1', 'large2']) await node.call('/channel', { channel_id: group, channel_type: 2, subscribers: users(part(2)) });
-  await each(part(2), async (n) => {
+  for (const group of ['large1', 'large2']) await node.call('/channel', { channel_id: group, channel_type: 2, subscribers: users(fraction(2)) });
+  await runConcurrently(fraction(2), async (n) => {
     const group = { channel_id: `group${n}`, channel_type: 2 };
     await node.call('/channel', { ...group, subscribers: [uid(n), uid(n + 1)] });
     if (n % 20 === 0) await node.call('/channel/blacklist_add', { ...group, uids: users(20) });
-    await node.message(uid(n), group.channel_id, 2, 'hello');
+    await node.sendText(uid(n), group.channel_id, 2, 'hello');
   });
   const payload = Buffer.from('{"type":1,"content":"hello"}').toString('base64');
-  for (let first = 0; first < part(2); first += 1000) {
-    await node.call('/message/sendbatch', { from_uid: 'ann', subscribers: users(part(2)).slice(first, first + 1000), payload });
+  for (let first = 0; first < fraction(2); first += 1000) {
+    await node.call('/message/sendbatch', { from_uid: 'ann', subscribers: users(fraction(2)).slice(first, first + 1000), payload });
   }
-  for (let n = 0; n < 50; n += 1) await node.message(uid(n), 'large1', 2, `message ${n}`);
-  await each(part(20), async (n) => {
+  for (let n = 0; n < 50; n += 1) await node.sendText(uid(n), 'large1', 2, `message ${n}`);
+  await runConcurrently(fraction(20), async (n) => {
     await node.call('/user/ban', { uid: uid(n * 10 + 5), seconds: 86_400, reason: 'spam' });
     await node.call('/user/mute', { uid: uid(n * 10 + 6), reason: 'too loud' });
   });
   const [host, port] = node.tcp.split(':');
-  return Promise.all(Array.from({ length: part(50, 1000) }, async (_, n) => {
+  return Promise.all(Array.from({ length: fraction(50, 1000) }, async (_, n) => {
     const socket = connect(Number(port), host);
     socket.on('error', () => {});
     const params = { uid: uid(n * 10), token: 't', deviceId: 'd', deviceFlag: 1, clientTimestamp: Date.now() };
     socket.write(JSON.stringify({ jsonrpc: '2.0', method: 'connect', id: '1', params }));
-    await new Promise((done) => socket.once('data', done));
+    await new Promise((resolve) => socket.once('data', resolve));
     return socket;
   }));
 }
@@ -67,74 +67,74 @@ const PAGES = {
   'refused messages': '/web/messages', 'messages of a user': `/web/messages?from=${uid(1)}`, 'search field': '/web/find?q=er00001', 'search, one name': `/web/find?q=${uid(9)}`,
 };
 
-const median = (all) => all.sort((a, b) => a - b)[Math.floor(all.length / 2)];
+const median = (values) => values.sort((a, b) => a - b)[Math.floor(values.length / 2)];
 
-async function timed(work) {
+async function medianMs(work) {
   await work();
-  const took = [];
-  for (let n = 0; n < TIMES; n += 1) {
-    const begun = performance.now();
+  const durations = [];
+  for (let n = 0; n < REPEATS; n += 1) {
+    const startedAt = performance.now();
     await work();
-    took.push(performance.now() - begun);
+    durations.push(performance.now() - startedAt);
   }
-  return Math.round(median(took) * 10) / 10;
+  return Math.round(median(durations) * 10) / 10;
 }
 
 /** CPU time of a process and all below it. Unit: ms. */
-function cpu(pid) {
+function cpuMs(pid) {
   const read = (path) => { try { return readFileSync(path, 'utf8'); } catch { return ''; } };
   const tasks = (() => { try { return readdirSync(`/proc/${pid}/task`); } catch { return []; } })();
-  const own = tasks.map((task) => Number(read(`/proc/${pid}/task/${task}/schedstat`).split(' ')[0]) / 1e6);
+  const taskTimes = tasks.map((task) => Number(read(`/proc/${pid}/task/${task}/schedstat`).split(' ')[0]) / 1e6);
   const children = tasks.flatMap((task) => read(`/proc/${pid}/task/${task}/children`).split(' ').filter(Boolean));
-  return [...own, ...children.map(cpu)].reduce((sum, ms) => sum + ms, 0);
+  return [...taskTimes, ...children.map(cpuMs)].reduce((sum, ms) => sum + ms, 0);
 }
 
 /** CPU of the node in thousandths of a core while `page` is open, or nothing is. */
-async function idle(node) {
-  const before = cpu(node.process.pid);
-  await pause(OPEN * 1000);
-  return (cpu(node.process.pid) - before) / OPEN;
+async function measureIdleCpu(node) {
+  const before = cpuMs(node.process.pid);
+  await sleep(CPU_SAMPLE_S * 1000);
+  return (cpuMs(node.process.pid) - before) / CPU_SAMPLE_S;
 }
 
-async function measure(many) {
+async function measure(size) {
   const node = await Node.start('trace:\n  messages: true');
-  const ends = [];
-  const t = /** @type {any} */ ({ after: (end) => ends.push(end) });
-  const found = {};
+  const cleanups = [];
+  const t = /** @type {any} */ ({ after: (cleanup) => cleanups.push(cleanup) });
+  const results = {};
   try {
-    const begun = performance.now();
-    const clients = await fill(node, many);
-    console.error(`${many} users and channels after ${Math.round((performance.now() - begun) / 1000)} s`);
+    const startedAt = performance.now();
+    const clients = await seed(node, size);
+    console.error(`${size} users and channels after ${Math.round((performance.now() - startedAt) / 1000)} s`);
     const page = await visit(t, node, '/web/operators');
     const cookie = (await page.context().cookies()).map(({ name, value }) => `${name}=${value}`).join('; ');
     const get = async (path) => {
-      const answer = await fetch(`http://${node.manager}${path}`, { headers: { cookie } });
-      return { status: answer.status, text: await answer.text() };
+      const response = await fetch(`http://${node.manager}${path}`, { headers: { cookie } });
+      return { status: response.status, text: await response.text() };
     };
     for (const [name, path] of Object.entries(PAGES)) {
       const { status, text } = await get(path);
       const parts = [...text.matchAll(/data-live="([^"]+)"/g)].map((match) => match[1]).join();
-      const line = { status, server: await timed(() => get(path)) };
-      if (parts) line.live = await timed(() => get(`${path}${path.includes('?') ? '&' : '?'}parts=${parts}`));
-      line.shown = await timed(() => page.goto(`http://${node.manager}${path}`));
-      found[name] = line;
+      const line = { status, server: await medianMs(() => get(path)) };
+      if (parts) line.live = await medianMs(() => get(`${path}${path.includes('?') ? '&' : '?'}parts=${parts}`));
+      line.shown = await medianMs(() => page.goto(`http://${node.manager}${path}`));
+      results[name] = line;
     }
     await page.goto('about:blank');
-    const quiet = await idle(node);
+    const baseline = await measureIdleCpu(node);
     for (const name of ['overview', 'processes', 'online', 'large group']) {
       await page.goto(`http://${node.manager}${PAGES[name]}`);
-      await pause(3000);
-      found[name].cpu = Math.round((await idle(node) - quiet) * 10) / 10;
+      await sleep(3000);
+      results[name].cpu = Math.round((await measureIdleCpu(node) - baseline) * 10) / 10;
     }
     clients.forEach((socket) => socket.destroy());
   } finally {
-    for (const end of ends) await end();
+    for (const cleanup of cleanups) await cleanup();
     await node.stop();
   }
-  return found;
+  return results;
 }
 
-const few = await measure(FEW);
-const many = await measure(MANY);
-for (const page of Object.keys(PAGES)) console.log(JSON.stringify({ page, [FEW]: few[page], [MANY]: many[page] }));
+const small = await measure(SMALL_COUNT);
+const large = await measure(LARGE_COUNT);
+for (const page of Object.keys(PAGES)) console.log(JSON.stringify({ page, [SMALL_COUNT]: small[page], [LARGE_COUNT]: large[page] }));
 await closeBrowser();

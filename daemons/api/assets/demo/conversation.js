@@ -1,0 +1,109 @@
+// One conversation as one of its users sees it. `messageSeq` decides the order; a number that is missing is fetched
+// from the history.
+
+/** Older messages leave the page; the server keeps them. */
+const MESSAGES_MAX = 2000;
+/** `type` of payloads. */
+const TEXT = 1, RECALL = 1999;
+
+export class Conversation {
+  /** Stored messages by their sequence, and those that wait for one, by their client number. */
+  #log = new Map(); #pending = new Map(); #streams = new Map(); #olderUnread = 0;
+  /** Newest versions of edited messages, by sequence. An edit may arrive before its message. */
+  #edits = new Map();
+  /** Cursor for `/channel/messageupdates`; "0" asks for all edits. */
+  cursor = '0';
+  /** Everything up to here has come. */
+  completeSeq = 0;
+  /** The user has read up to here. */
+  readSeq = 0;
+  /** Response of `/message/readers` for the user's newest message. */
+  readers = null;
+
+  constructor(me) { this.me = me; }
+
+  /** A message that was written here and has no sequence yet. */
+  addPending(message) { this.#pending.set(message.no, message); }
+
+  /** A stored message: `{seq, id, no, from, time, version, payload, stream}`. It may come twice, and late. */
+  add(message) {
+    this.#pending.delete(message.no);
+    if (message.from === this.me) this.readSeq = Math.max(this.readSeq, message.seq);
+    if (message.version) this.edit(message);
+    const existing = this.#log.get(message.seq);
+    if (existing) {
+      // Of a text that grows the longer one is the newer one.
+      if (message.stream?.text.length >= existing.stream?.text.length) existing.stream = message.stream;
+      return;
+    }
+    if (message.stream) this.#streams.set(message.no, message);
+    this.#log.set(message.seq, message);
+    this.markComplete(this.completeSeq);
+    trim(this.#log);
+  }
+
+  /** A new version of a message: it was edited or recalled, or its stream has ended. */
+  edit(message) {
+    if (message.version > (this.#edits.get(message.seq)?.version ?? 0)) this.#edits.set(message.seq, message);
+    trim(this.#edits);
+  }
+
+  /** The history has nothing else up to here: numbers without a message are of deleted ones. */
+  markComplete(upTo) {
+    this.completeSeq = Math.max(this.completeSeq, upTo);
+    while (this.#log.has(this.completeSeq + 1)) this.completeSeq++;
+  }
+
+  /** Newest sequence that is here. */
+  get lastSeq() { return Math.max(this.completeSeq, ...this.#log.keys()); }
+
+  /** There is a message behind one that has not come. */
+  get hasGap() { return this.lastSeq > this.completeSeq; }
+
+  /** The text of a stream message grows, or ends. Words that were missed come with the edit that follows its end. */
+  applyStreamEvent(no, type, payload) {
+    const stream = this.#streams.get(no)?.stream;
+    if (stream && type === 'stream.delta') stream.text += payload?.delta ?? '';
+    else if (stream) stream.open = false;
+  }
+
+  /** What the server counts as unread beyond the messages that are here. */
+  setServerUnread(unread) {
+    const loaded = [...this.#log.values()].filter((message) => message.seq > this.readSeq && message.from !== this.me).length;
+    this.#olderUnread = Math.max(0, unread - loaded);
+  }
+
+  markRead() { const hasAdvanced = this.completeSeq > this.readSeq; this.readSeq = Math.max(this.readSeq, this.completeSeq); this.#olderUnread = 0; return hasAdvanced; }
+
+  get unread() {
+    let count = this.#olderUnread;
+    for (const message of this.#log.values()) if (message.seq > this.readSeq && message.from !== this.me && isLine(message.payload)) count++;
+    return count;
+  }
+
+  /** Messages in their order, each in its newest version and with its reactions; then those that wait. */
+  get lines() {
+    const lines = new Map();
+    for (const seq of [...this.#log.keys()].sort((a, b) => a - b)) {
+      const { id, no, from, time, version = 0, payload, stream } = this.#edits.get(seq) ?? this.#log.get(seq);
+      if (isLine(payload)) {
+        const text = stream?.text || payload.content, recalled = payload.type === RECALL;
+        // The end of a stream also raises the version, but is no edit for the reader.
+        const edited = version > 0 && !recalled && !stream?.text;
+        lines.set(no, { id, no, from, seq, time, version, text, recalled, edited, open: stream?.open ?? false, reactions: {} });
+      } else if (payload.cmd === 'react' && lines.has(payload.param?.no)) lines.get(payload.param.no).reactions[from] = payload.param.sign;
+    }
+    const pending = [...this.#pending.values()].filter(({ payload }) => isLine(payload));
+    return [...lines.values(), ...pending.map(({ no, from, time, payload, refused }) => ({ no, from, seq: 0, time, text: payload.content, reactions: {}, refused }))];
+  }
+
+  /** Sequence of the user's newest message, if it is stored and somebody may not have read it yet. */
+  get seqAwaitingReaders() {
+    const seq = this.lines.findLast((line) => line.from === this.me)?.seq, { readers } = this;
+    return readers?.message_seq === seq && readers?.readed_count && !readers.unread_count ? 0 : seq;
+  }
+}
+
+function isLine({ type }) { return type === TEXT || type === RECALL; }
+
+function trim(bySeq) { if (bySeq.size > MESSAGES_MAX) bySeq.delete(Math.min(...bySeq.keys())); }

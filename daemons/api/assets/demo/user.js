@@ -1,0 +1,222 @@
+// A user of the demo: a client, its conversations, and the messages that are not stored yet.
+
+import { Client, decode, decodeText, encode } from './client.js';
+import { Conversation } from './conversation.js';
+import * as payloads from './payloads.js';
+import { names } from './texts.js';
+
+/** SENDACK: the message was not stored for a temporary reason (section 7 of the client protocol). */
+const RETRYABLE_REASONS = new Set([15, 22]);
+/** No event reports new readers, so the page polls. An app with many users polls every 5 s. */
+const READERS_POLL_MS = 1000;
+const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+const randomId = () => Array.from(crypto.getRandomValues(new Uint8Array(8)), (byte) => byte.toString(16).padStart(2, '0')).join('');
+
+export class User {
+  #session; #backend; #on; #client;
+  /** Messages on their way, the oldest first. They outlive a reload. */
+  #outbox; #sending = false; #filling = new Set(); #timers = new Map(); #typingSentAt = 0; #typingTimer;
+  typing = null;
+  /** Error code of the last edit, if it was refused. */
+  refusedEdit = null;
+  /** Whether somebody sees this user: on a phone one of the two is behind the other. */
+  isVisible = () => true;
+
+  /**
+   * on: `changed()`, `disconnected()`, `sessionEnded()`, `frame(direction, text)`, `stored(user, key, payload, seq)`,
+   * `record(step, no)`: a message was written, stored or got.
+   */
+  constructor(who, { session, addresses, backend, on }) {
+    this.who = who;
+    this.open = this.peer = who === 'ann' ? 'ben' : 'ann';
+    this.#session = session; this.#backend = backend; this.#on = on;
+    this.uid = this.#idFor(who);
+    this.conversations = Object.fromEntries([this.peer, 'team', 'assistant'].map((key) => [key, new Conversation(this.uid)]));
+    this.#outbox = JSON.parse(sessionStorage.getItem(`demo.out.${who}`) ?? '[]');
+    for (const message of this.#outbox) this.conversations[message.key].addPending(message);
+    const login = { uid: this.uid, token: backend.key, deviceId: randomId() };
+    this.#client = new Client(addresses, login, {
+      online: () => this.#onOnline(),
+      offline: (isUnexpected) => { if (isUnexpected) on.disconnected(); on.changed(); },
+      refused: on.sessionEnded,
+      recv: (message) => this.#onRecv(message),
+      event: (event) => this.#onEvent(event),
+      frame: on.frame,
+    });
+    this.#pollReaders();
+  }
+
+  #idFor(who) { return `demo-${who}-${this.#session}`; }
+  #channel(key) { return { channelId: this.#idFor(key), channelType: key === 'team' ? 2 : 1 }; }
+  #conversationKey(channel) { return channel.split('-')[1]; }
+
+  get online() { return this.#client.online; }
+  get pendingCount() { return this.#outbox.length; }
+  get unread() { return Object.values(this.conversations).reduce((sum, conversation) => sum + conversation.unread, 0); }
+  connect() { this.#client.open(); }
+  disconnect() { this.#client.close(); }
+
+  // Writing.
+
+  /** Stores a message in a conversation: now, or when there is a connection. Returns its client number. */
+  sendMessage(key, payload) {
+    const message = { no: randomId(), key, from: this.uid, time: Date.now() / 1000, payload };
+    this.#outbox.push(message);
+    this.#saveOutbox();
+    this.conversations[key].addPending(message);
+    this.#on.record('written', message.no);
+    this.#on.changed();
+    this.#flushOutbox();
+    return message.no;
+  }
+
+  /** Replaces the payload of a stored message. The version makes the edit fail if somebody else was faster. */
+  async edit(key, { id, version }, payload) {
+    const body = { message_id: id, expected_version: String(version), request_id: randomId(), payload: encode(payload) };
+    this.refusedEdit = await this.#backend.update(this.who, key, body).then(() => null, ({ code }) => code);
+    await this.#syncEdits(key);
+  }
+
+  recall(key, line) { return this.edit(key, line, payloads.recall(this.uid, names[this.who])); }
+
+  /** One at a time, so that their order holds whatever fails. After an unknown outcome the same number goes out again: it is stored once. */
+  async #flushOutbox() {
+    if (this.#sending) return;
+    this.#sending = true;
+    while (this.online && this.#outbox.length) {
+      const message = this.#outbox[0], { no, key, payload } = message;
+      const frame = { ...this.#channel(key), clientMsgNo: no, header: { redDot: true }, payload };
+      const response = await this.#client.request('send', frame).catch(({ code }) => code && { reasonCode: code });
+      if (!response) break;
+      if (RETRYABLE_REASONS.has(response.reasonCode)) { await sleep(300); continue; }
+      this.#outbox.shift();
+      this.#saveOutbox();
+      if (response.reasonCode === 1) {
+        this.conversations[key].add({ ...message, seq: response.messageSeq, id: response.messageId });
+        this.#scheduleFill(key);
+        this.#on.record('stored', no);
+        this.#on.stored(this, key, payload, response.messageSeq);
+      } else message.refused = response.reasonCode;
+      this.#on.changed();
+    }
+    this.#sending = false;
+  }
+
+  #saveOutbox() { sessionStorage.setItem(`demo.out.${this.who}`, JSON.stringify(this.#outbox)); }
+
+  notifyTyping() {
+    if (this.open === 'assistant' || Date.now() - this.#typingSentAt < 2000) return;
+    this.#typingSentAt = Date.now();
+    // For those who are online, and nobody's history.
+    this.#client.tell('send', { ...this.#channel(this.open), header: { noPersist: true }, payload: payloads.typing() });
+  }
+
+  // Reading.
+
+  async #onOnline() {
+    this.#on.changed();
+    this.#client.tell('event', { type: 'message_updates.enable' });
+    this.#flushOutbox();
+    for (const { channel_id, last_msg_seq, readed_to_msg_seq, unread, recents } of await this.#backend.conversations(this.who)) {
+      const key = this.#conversationKey(channel_id), conversation = this.conversations[key], first = conversation.completeSeq === 0;
+      conversation.readSeq = Math.max(conversation.readSeq, readed_to_msg_seq);
+      for (const message of recents.reverse()) conversation.add(fromHistory(message));
+      if (first) conversation.markComplete(last_msg_seq); else await this.#fillGaps(key);
+      conversation.setServerUnread(unread);
+      this.#scheduleRead(key);
+    }
+    this.#on.changed();
+  }
+
+  #onRecv({ messageSeq: seq, messageId: id, clientMsgNo: no, fromUid: from, timestamp: time, channelId, payload, setting }) {
+    const key = this.#conversationKey(channelId), conversation = this.conversations[key], content = decode(payload);
+    if (!conversation) return;
+    if (seq) {
+      this.#on.record('got', no);
+      conversation.add({ seq, id, no, from, time, payload: content, stream: setting?.stream && { text: '', open: true } });
+      this.typing = null;
+      this.#scheduleFill(key);
+      this.#scheduleRead(key);
+    } else if (content.cmd === 'typing') {
+      this.typing = { key, from };
+      clearTimeout(this.#typingTimer);
+      this.#typingTimer = setTimeout(() => { this.typing = null; this.#on.changed(); }, 3000);
+    }
+    this.#on.changed();
+  }
+
+  #onEvent({ type, data }) {
+    // From now on the server reports edits. Fetch those that were made before.
+    if (type === 'message_updates.ready') for (const key of Object.keys(this.conversations)) this.#syncEdits(key);
+    else if (type === 'message_updated') this.#syncEdits(this.#conversationKey(data.channel_id));
+    else this.conversations.assistant.applyStreamEvent(data.client_msg_no, type, data.payload);
+    this.#on.changed();
+  }
+
+  /** Fetches the messages that were edited since the last call. The event `message_updated` carries no text. */
+  async #syncEdits(key) {
+    const conversation = this.conversations[key];
+    for (let more = Boolean(conversation); more;) {
+      const page = await this.#backend.updates(this.who, key, { update_cursor: conversation.cursor });
+      for (const message of page.updates) conversation.edit(fromHistory(message));
+      conversation.cursor = page.reset_required ? '0' : page.next_update_cursor;
+      more = page.more || page.reset_required;
+    }
+    this.#on.changed();
+  }
+
+  async #pollReaders() {
+    for (;; await sleep(READERS_POLL_MS)) {
+      const key = this.open, conversation = this.conversations[key], seq = this.online && !document.hidden && this.isVisible() && conversation.seqAwaitingReaders;
+      if (!seq) continue;
+      [conversation.readers] = (await this.#backend.readers(this.who, key, { message_seqs: [seq] })).messages;
+      this.#on.changed();
+    }
+  }
+
+  /** A number that is missing may still be on its way; then the history has it. */
+  #scheduleFill(key) { if (this.conversations[key].hasGap) this.#schedule(`fill ${key}`, 300, () => this.#fillGaps(key)); }
+
+  async #fillGaps(key) {
+    const conversation = this.conversations[key];
+    if (this.#filling.has(key)) return;
+    this.#filling.add(key);
+    while (conversation.hasGap) {
+      const { messages } = await this.#backend.history(this.who, key, conversation.completeSeq + 1);
+      for (const message of messages) conversation.add(fromHistory(message));
+      conversation.markComplete(messages.at(-1)?.message_seq ?? conversation.lastSeq);
+    }
+    this.#filling.delete(key);
+    this.#on.changed();
+  }
+
+  show(key) {
+    this.open = key;
+    this.typing = this.refusedEdit = null;
+    // Events are not repeated, so one may have been lost.
+    if (this.online) this.#syncEdits(key);
+    this.#scheduleRead(key);
+    this.#on.changed();
+  }
+
+  /** Reports the read position. */
+  read(key) {
+    const conversation = this.conversations[key];
+    if (this.online && conversation.markRead()) this.#backend.read(this.who, key, conversation.readSeq);
+    this.#on.changed();
+  }
+
+  /** Reads the conversation in a moment, if somebody sees it. */
+  #scheduleRead(key) { this.#schedule(`read ${key}`, 250, () => { if (this.open === key && this.isVisible()) this.read(key); }); }
+
+  /** Runs `action` after `ms`. Calls with the same name in the meantime are coalesced. */
+  #schedule(name, ms, action) {
+    if (!this.#timers.has(name)) this.#timers.set(name, setTimeout(() => { this.#timers.delete(name); action(); }, ms));
+  }
+}
+
+/** Converts a message of the history for `Conversation`. */
+function fromHistory({ message_seq: seq, message_idstr: id, client_msg_no: no, from_uid: from, timestamp: time, version, payload, setting, stream_data, end }) {
+  const stream = { text: decodeText(stream_data ?? ''), open: !end && !version && Date.now() / 1000 - time < 60 };
+  return { seq, id, no, from, time, version: Number(version ?? 0), payload: decode(payload), stream: setting & 2 ? stream : undefined };
+}
